@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from dynamo_py.causality.siblings import Record, Sibling, last_expire
 from dynamo_py.causality.visibility import has_one_winner
@@ -38,12 +39,7 @@ def has_late_sibling(
     # Under last-write-wins, the backup's value beats all older values, however late they arrive.
     if has_one_winner(values, resolver) and all(v.original_timestamp < saved_at for v in values):
         return False
-    # After an `expire`, another expiry time is no sign of another write.
-    has_expire = saved_expire or last_expire(each.original_stamp for each in values)
-
-    def count(identities: Iterable[Identity]) -> Counter[Identity]:
-        return Counter((data, 0 if has_expire else expires_ms) for data, expires_ms in identities)
-
+    count = partial(count_writes, values=values, saved_expire=saved_expire)
     # A restored value needs no protection, because another backup has it.
     written = [each for each in values if not original_timestamp_of(each.write_id)]
     # The backup may have a CRDT version from before a concurrent delete has reduced it.
@@ -51,3 +47,12 @@ def has_late_sibling(
     stored = [each for each in record.siblings if each.dot in dots]
     known = count(saved)
     return not any(count(map(identify, form)) <= known for form in (written, stored))
+
+
+def count_writes(
+    identities: Iterable[Identity], values: Sequence[Sibling], saved_expire: int
+) -> Counter[Identity]:
+    """Count ``identities`` for a comparison of a key's live ``values`` with a backup."""
+    # After an `expire` on either side, another expiry time is no sign of another write.
+    has_expire = saved_expire or last_expire(each.original_stamp for each in values)
+    return Counter((data, 0 if has_expire else expires_ms) for data, expires_ms in identities)

@@ -278,3 +278,31 @@ async def test_an_object_with_an_expired_sibling_equals_its_backup(sim, eu, us, 
     assert await survey(place.child("new"), eu) == {comparing.KeyStatus.SAME: 1}
     await eu.bucket("b").delete("k")
     assert await restore(place.child("new"), eu) == 1
+
+
+@pytest.mark.parametrize("order", [("old", "new"), ("new", "old"), ("new", "new")])
+@pytest.mark.parametrize("change", ["expire", "newest expires"])
+@in_two_regions
+async def test_a_merge_warns_of_unordered_backups_whatever_happens_to_their_expiry_times(
+    sim, eu, us, place, order, change, caplog
+):
+    bucket = eu.bucket("b")
+    sim.cut("us")
+    await us.bucket("b").put("k", b"oldest")
+    for value in ("oldest", "newest"):
+        await trio.sleep(1)
+        await bucket.put("k", value.encode(), ttl=20 if change.startswith(value) else 3600)
+    await back_up(place.child("old"), eu)
+    await heal(sim)
+    await back_up(place.child("new"), eu)
+    await bucket.delete("k")
+    await restore(place.child(order[0]), eu)
+    assert len((await bucket.get("k")).siblings) == {"old": 2, "new": 3}[order[0]]
+    if change == "expire":
+        await bucket.expire("k", 600)
+    await trio.sleep(20)
+    await restore(place.child(order[1]), eu)
+    if order == ("new", "old") and change == "newest expires":  # The merge keeps all siblings.
+        assert len((await bucket.get("k")).siblings) == 2
+    else:
+        assert (UNORDERED in caplog.text) == ("old" in order)

@@ -69,8 +69,9 @@ FAILURES_MAX = 100
 """Maximum number of rejected keys that are reported individually."""
 
 UNORDERED = (
-    "another backup that you have restored has the same newest write for some keys, but other"
-    " siblings, so the order of the merges matters: merge the newer backup last"
+    "some keys have other siblings from a backup that you have restored before, and the merge"
+    " cannot tell which backup is newer: merge the newer backup last, and first delete any of"
+    " these keys that have got another TTL or lost a sibling to expiry since"
 )
 
 log = get_logger("dynamo_py.backup.restore.restoring")
