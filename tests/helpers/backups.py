@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager, closing
 
+import trio
+
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.format import Scope
@@ -17,6 +19,16 @@ from dynamo_py.backup.taking import BackupRun, take_full
 ALL = Scope()
 WAIT_S = 20.0
 """How long nodes that are down are waited for."""
+
+
+def avoid_threads(monkeypatch):
+    """Do the work of threads in the event loop, or virtual time would pass while they work."""
+
+    async def without_thread(call, *arguments):
+        await trio.lowlevel.checkpoint()
+        return call(*arguments)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
 
 
 async def back_up(place, store, scope=ALL, on_progress=lambda taken: None, take=take_full):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 import trio
 
-from backups import add_increment, back_up, restoration, restore, survey
+from backups import add_increment, avoid_threads, back_up, restoration, restore, survey
 from dyn_cli.files.saved import saved_key
 from dynamo_py.backup import format as backup_format
 from dynamo_py.backup.format import SavedSettings, row_of
@@ -40,6 +40,11 @@ async def store(cluster):
     await cluster.start("n1")
     async with cluster.store_at("n1") as store:
         yield store
+
+
+@pytest.fixture
+def without_threads(monkeypatch):
+    avoid_threads(monkeypatch)
 
 
 async def write(bucket) -> None:
@@ -111,6 +116,7 @@ async def test_the_last_expire_wins_in_any_order_of_merges(store, tmp_path, name
 @both_kinds
 @pytest.mark.slow
 @pytest.mark.parametrize("when", ["before survey", "after survey", "after read"])
+@pytest.mark.usefixtures("without_threads")
 def test_a_newer_value_from_a_backup_takes_an_even_later_expire(tmp_path, monkeypatch, name, when):
     old, new = Folder(tmp_path / "old"), Folder(tmp_path / "new")
 
@@ -198,6 +204,7 @@ HISTORIES = [
 @pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("history", HISTORIES)
+@pytest.mark.usefixtures("without_threads")
 def test_the_later_change_of_an_expiry_time_wins_in_any_history(tmp_path, name, history):
     async def main(sim: Simulation) -> None:
         store, bucket = sim.store, sim.store.bucket(name)
@@ -229,6 +236,7 @@ def test_the_later_change_of_an_expiry_time_wins_in_any_history(tmp_path, name, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("before", ["nothing", "delete", "replace"])
+@pytest.mark.usefixtures("without_threads")
 def test_a_stale_replica_does_not_bring_back_an_expire_that_a_replace_has_undone(tmp_path, before):
     old, new = Folder(tmp_path / "old"), Folder(tmp_path / "new")
 

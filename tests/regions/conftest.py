@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import pytest
-import trio
 
+from backups import avoid_threads
 from dynamo_py.backup.places import Folder
 
 
 @pytest.fixture
 def place(tmp_path, monkeypatch):
-    async def without_thread(call, *arguments):  # Virtual time would pass while a thread works.
-        await trio.lowlevel.checkpoint()
-        return call(*arguments)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
+    avoid_threads(monkeypatch)
     return Folder(tmp_path / "chain")
