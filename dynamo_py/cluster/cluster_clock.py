@@ -36,7 +36,7 @@ ignores the readings that are behind by no more than that silence.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -149,16 +149,6 @@ class ClusterClock:
         now_s = self.monotonic()
         self._read_own(now_s)  # The machine may have been suspended since the last message.
         return int(now_s * 1000 + self._latest_ms)
-
-    def slowest_ms(self, nodes: Iterable[bytes]) -> int:
-        """Return the earliest time on this node and on ``nodes``, judging by their last messages.
-
-        A clock that lags by more than `TOLERATED_MS` is ignored, because its node corrects it.
-        """
-        now_ms, monotonic_ms = self.wall_ms(), self.monotonic() * 1000
-        known = (self._others[node] for node in nodes if node in self._others)
-        times_ms = (int(monotonic_ms + each.earliest_ms) for each in known)
-        return min([now_ms, *(each for each in times_ms if each >= now_ms - TOLERATED_MS)])
 
     def on_view(self, view: ClusterView) -> None:
         """Learn which members share a machine, and discard the clocks of removed nodes."""

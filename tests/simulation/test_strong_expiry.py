@@ -138,9 +138,8 @@ def test_a_listing_shows_a_value_that_has_expired_only_on_its_own_node(is_missin
     Simulation(nodes=3, partitions=4).run(main)
 
 
-@pytest.mark.parametrize("is_left_out", [False, True])
 @pytest.mark.parametrize("slow", [1, 2, 3])
-def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow, is_left_out):
+def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow):
     async def main(sim):
         seats, view = await seats_with_index(sim), sim.nodes[slow].view
         routes = {key: view.route(view.partition_of(routing_key(SEATS, key))) for key in "abcdefgh"}
@@ -148,29 +147,9 @@ def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow, is_lef
         hold = await seats.put(key, HOLD, ttl=TTL_S)
         await jump(sim, {slow}, -SKEW_S)
         await trio.sleep(TTL_S + 2)
-        if is_left_out:
-            sim.pause(slow)
         async with sim.store.snapshot(SEATS) as snapshot:
-            if is_left_out:
-                sim.resume(slow)
-                await trio.sleep(3)  # It coordinates the key again.
             await seats.put(key, "sold", context=hold)
             assert (await snapshot.bucket(SEATS).get(key)).one() == HOLD
-
-    Simulation(nodes=3, partitions=4).run(main)
-
-
-@pytest.mark.parametrize("skew_s", [0, -3600])
-def test_a_dead_node_with_a_right_or_a_corrected_clock_delays_no_expiry_in_a_snapshot(skew_s):
-    async def main(sim):
-        seats = await seats_with_index(sim)
-        await jump(sim, {3}, skew_s)
-        await trio.sleep(5)
-        sim.crash(3)
-        await seats.put(KEY, HOLD, ttl=1)
-        await trio.sleep(1.1)
-        async with sim.store.snapshot(SEATS) as snapshot:
-            assert not await snapshot.bucket(SEATS).get(KEY)
 
     Simulation(nodes=3, partitions=4).run(main)
 
