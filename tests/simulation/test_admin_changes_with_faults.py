@@ -384,12 +384,13 @@ def test_each_side_of_a_split_is_warned_that_its_change_may_be_overridden(is_det
     secure(nodes=4).run(main)
 
 
-def test_a_distant_member_causes_no_warning_about_a_grant(caplog):
+def test_a_distant_member_causes_no_warning(caplog):
     async def main(sim):
         sim.slow(3, delay_s=0.3)
         await admin_on(sim, 1).add_user("app")
         await admin_on(sim, 1).grant("app", "read", bucket="b")
         await admin_on(sim, 1).revoke("app", "read", bucket="b")
+        await admin_on(sim, 1).remove_user("app")
         assert UNCONFIRMED not in caplog.text
 
     secure().run(main)

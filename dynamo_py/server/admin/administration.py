@@ -123,7 +123,10 @@ class Administration:
             within = ADMIN_OF_ALL if control is None else control.administers(user)
             turn = self._turn(message, deadline, user, link)
             # It also needs the time that is left, to reply before the client gives up.
-            return await handler(message, within, deadline - self._monotonic(), turn)
+            left_s = deadline - self._monotonic()
+            if isinstance(message, SetBucket):
+                return await handler(message, within, left_s, turn)
+            return await handler(message, within, left_s, turn, user)
         if isinstance(message, _IN_TURN) and changes_state(message):
             async with self._turn(message, deadline, user, link):
                 return await handler(message)

@@ -29,8 +29,8 @@ SAVE_S = 2.0
 OTHERS_S = 1.0
 """Maximum time to wait for the remaining members."""
 URGENT_S = 0.25
-"""Replaces `OTHERS_S` if a credential is revoked. Users who change their own password must get the
-reply before their connection is closed, which happens after half a second."""
+"""Replaces `OTHERS_S` if users revoke their own credential. They must get the reply before their
+connection is closed, which happens after half a second."""
 
 
 class UserCopies:

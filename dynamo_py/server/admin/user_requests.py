@@ -37,8 +37,8 @@ from dynamo_py.wire.rights import ADMIN_OF_ALL, RIGHTS, ROLE, Scopes
 CATCH_UP_S = 0.25
 """Maximum time to wait for the other nodes' users before a change is rejected."""
 _UNCONFIRMED = (
-    "some members have not confirmed this change, and a change that they have accepted may override"
-    " it: check the users and passwords when all members are reachable"
+    "some members have not confirmed this change, and may have accepted a conflicting one: check"
+    " the users and passwords when all members are reachable"
 )
 _ON_ONE_MACHINE = "the change is in force, but only one machine has stored it so far"
 
@@ -166,6 +166,7 @@ class UserRequests:
         within: Scopes = ADMIN_OF_ALL,
         timeout_s: float = math.inf,
         turn: InTurn | None = None,
+        caller: str | None = None,
     ) -> Users:
         """Change a user or a grant, and return the updated user, or no user after a removal.
 
@@ -199,7 +200,7 @@ class UserRequests:
             new = [] if after is known else await self._store(after)
         left_s = max(0.0, deadline_s - trio.current_time())
         revokes = _revokes(message)
-        is_urgent = revokes and isinstance(message, ChangeUser)  # It revokes a credential.
+        is_urgent = revokes and isinstance(message, ChangeUser) and message.user == caller
         warnings = await self._spread(new, left_s, revokes=revokes, is_urgent=is_urgent)
         users = [_user(after, message.user)] if after.is_user(message.user) else []
         return Users(users, warnings)
