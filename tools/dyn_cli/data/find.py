@@ -33,7 +33,7 @@ def _note_bare_fractions(*arguments: str | None) -> None:
     """
     for typed in filter(_BARE_FRACTION.fullmatch, filter(None, arguments)):
         number = typed.replace(".", "0.")
-        note(f"{typed} is taken as a text: write {number} for the number, or '\"{typed}\"'")
+        note(f"{typed} is taken as a string: write {number} for the number, or '\"{typed}\"'")
 
 
 def _value(typed: str) -> object:

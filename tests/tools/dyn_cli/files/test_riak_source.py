@@ -225,7 +225,22 @@ def test_a_degraded_list_of_buckets_is_used_with_a_warning(riak, monkeypatch, ca
     monkeypatch.setattr(riak_server.RiakLink, "get", lambda *_: (head, b'{"buckets":["b"]}'))
     with closing(RiakServer(riak.url(""), "b")) as source:
         assert source.buckets() == {"b"}
-    assert ("may lack buckets" in capsys.readouterr().err) == bool(headers)
+    assert capsys.readouterr().err.count("may lack buckets") == len(headers)
+
+
+def test_another_bucket_is_not_read_in_place_of_one_that_a_degraded_list_lacks(riak, monkeypatch):
+    head = Head(200, "OK", [("x-dynamo-degraded", "true")])
+    monkeypatch.setattr(riak_server.RiakLink, "get", lambda *_: (head, b'{"buckets":[]}'))
+    with closing(RiakServer(riak.url(""), "b")) as source, pytest.raises(Refused, match="degraded"):
+        source.buckets()
+
+
+def test_degraded_reads_are_reported(riak, capsys):
+    riak.objects = {"a": response(200, b"x", PLAIN + DEGRADED), "b": response(404, b"", DEGRADED)}
+    found, missing = riak.rows()
+    assert found.text == b"a"
+    assert "cannot find this listed key" in str(missing)
+    assert "stale values" in capsys.readouterr().err
 
 
 def test_each_listed_key_is_read_rejected_or_really_gone(riak, monkeypatch):

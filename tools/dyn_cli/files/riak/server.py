@@ -134,6 +134,7 @@ class RiakServer:
         """A name for the source in messages and file names. It does not contain the password."""
         self._named = [unquote(each) for each in parts.path.split("/") if each]
         self._bucket = bucket
+        self._is_degraded = False
         self.id = ["sorted listings", *self._named]
         """Identifies what is read. If two runs have the same ID, the second can resume from
         positions that the first has saved."""
@@ -214,6 +215,8 @@ class RiakServer:
             note(f"only Riak's bucket {self._bucket} is read; without --bucket, all buckets are")
         if wanted:
             return wanted
+        if self._is_degraded and self._bucket is not None:
+            raise BadResponse(f"the list is degraded, and lacks {self._bucket}")
         if len(found) <= 1:  # An only bucket is read regardless of its name.
             return found
         names = ", ".join(each.native for each in found[:10])
@@ -228,11 +231,13 @@ class RiakServer:
         answer = self._link.get(path, ANSWER_BYTES_MAX, LISTING_S)
         if answer[0].status == 404 and bucket_type != DEFAULT_TYPE:
             return set()  # There is no such type.
-        if answer[0].is_degraded:
-            note(
-                f"the source's listing of the type {bucket_type} is degraded, and may lack buckets"
-            )
+        self._note_if_degraded(answer[0])
         return set(self._decoded(answer, _Buckets).buckets)
+
+    def _note_if_degraded(self, head: Head) -> None:
+        if head.is_degraded and not self._is_degraded:
+            self._is_degraded = True
+            note("the source is degraded, so the import may lack buckets or have stale values")
 
     def _decoded(self, answer: tuple[Head, bytes], kind: type[T]) -> T:
         try:
@@ -349,7 +354,10 @@ class RiakServer:
         if head.status == 404 and not head.get("x-riak-deleted"):
             # The key was listed, so ask again: a quorum of replicas may lack it, for example during
             # a handoff.
-            return self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
+            answer = self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
+            if answer[0].status == 404 and (head.is_degraded or answer[0].is_degraded):
+                raise BadResponse("the source is degraded, and cannot find this listed key")
+        self._note_if_degraded(answer[0])
         return answer
 
     def _with_data_type(
