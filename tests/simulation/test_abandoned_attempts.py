@@ -59,6 +59,25 @@ def test_a_hung_node_does_not_start_the_ttl_of_a_retried_write_again(write):
     Simulation(seed=4, nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_write_that_has_timed_out_does_not_overtake_the_next_one(nodes):
+    async def main(sim):
+        async with sim.client("app") as store, trio.open_nursery() as nursery:
+            await idle(store, 10)
+            for k in sim.nodes:
+                sim.pause(k)
+            with pytest.raises(DeadlineExceeded):
+                await store.bucket("b").overwrite("k", b"first", timeout=0.4)
+            nursery.start_soon(store.bucket("b").overwrite, "k", b"second")
+            await trio.sleep(0.1)
+            for k in sim.nodes:
+                sim.resume(k)
+        await trio.sleep(1)
+        assert (await sim.store.bucket("b").get("k")).values == (b"second",)
+
+    Simulation(seed=1, nodes=nodes, partitions=4).run(main)
+
+
 def test_a_write_that_the_network_has_held_up_does_not_revive_a_purged_key():
     async def main(sim):
         await sim.wait_converged()

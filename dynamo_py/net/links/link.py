@@ -831,7 +831,7 @@ class LinkCore:
         # `_receive_part` uses this delay to reject the next part of a backlog without decoding it.
         self._last_delay_ms = delay_ms
         if delay_ms >= frame.wait_ms:
-            self.reply_batched(frame.request_id, _TOO_LATE)
+            self.reply_batched(frame.request_id, TOO_LATE_REPLY)
             return None
         if self._owner.sheds_load and self._shed_if_held_up(frame, delay_ms):
             return None
@@ -1025,7 +1025,7 @@ class LinkCore:
         assert self._lost is None or not self._pending
 
 
-_TOO_LATE = to_message(with_cause(DeadlineExceeded(TOO_LATE), Cause.TOO_LATE))
+TOO_LATE_REPLY = to_message(with_cause(DeadlineExceeded(TOO_LATE), Cause.TOO_LATE))
 _HELD_UP = to_message(admission.HELD_UP)
 
 

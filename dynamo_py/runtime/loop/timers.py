@@ -139,6 +139,11 @@ class Timers:
         self._add(timer, steps[0][0])
         return timer
 
+    def longest_pause_s(self) -> float:
+        """Return the largest recent lag, including a pause that `run` has not noticed yet."""
+        now_s = self._monotonic()
+        return max(self.lag.largest_s(now_s), now_s - self._wakes_at)
+
     def _add(self, timer: Timer, delay_s: float) -> None:
         self._number += 1  # Timers that are due at the same time fire in the order they were set.
         due = self._monotonic() + delay_s

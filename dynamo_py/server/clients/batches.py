@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -44,7 +43,6 @@ PROBED_KEYS = 2
 """Number of keys of a large batch that are read first, to find out whether reads reach the disk."""
 PROBE_INTERVAL_S = 0.02
 """Minimum time between such probes, which makes their cost negligible."""
-_OVERDUE_MS = attrgetter("overdue_ms")
 
 _BatchKind = tuple[type[Message], float | None]
 """The properties that all requests of a batch share: the message type and, for callers in this
@@ -185,11 +183,6 @@ class ClientBatches:
 
         The coordinator identifies each job by its position in ``jobs``.
         """
-        if type(jobs[0].message) is Put and any(map(_OVERDUE_MS, jobs)):
-            for job in filter(_OVERDUE_MS, jobs):
-                self._tasks.resume(job, ticket)  # It may need a read first.
-            if not (jobs := [job for job in jobs if not job.overdue_ms]):
-                return
         unanswered = dict(enumerate(jobs))
         answer = partial(self._answer, unanswered, ticket)
         requests: list[Any] = [job.message for job in jobs]

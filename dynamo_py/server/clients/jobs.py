@@ -75,8 +75,6 @@ class ClientJob(msgspec.Struct, gc=False):
     is_owners: bool = False
     """Whether the request has arrived on a link from the store of an embedded node."""
     is_forwarded: bool = False
-    overdue_ms: int = 0
-    """See `Frame.overdue_ms`."""
     was_started: bool = False
     """Whether this put may already have been stored by a batch that ended with a `Retry`."""
     unanswered: Sequence[bytes] = ()

@@ -150,7 +150,7 @@ class BulkOverwrite:
             for number, each in self._found.items()
             if isinstance(each, DynamoError)
             or is_typed(each)
-            or has_write(each, values[number].write_id)
+            or _has_write(each, values[number].write_id)
         }
         puts: list[PutRequest] = []
         for put, partitions in self._portions:
@@ -229,7 +229,7 @@ class BulkOverwrite:
                 return await self._coordinator.carry_out(put, deadline=self._deadline)
             get = Get(put.key, Quorum(), put.ring, bare=True)
             found = await self._coordinator.carry_out(get, deadline=self._deadline)
-            attempt = put.attempt or int(has_write(found, put.write_id))
+            attempt = put.attempt or int(_has_write(found, put.write_id))
             put = replace(put, context=encode_context(_seen(found)), attempt=attempt)
             return await self._coordinator.carry_out(put, deadline=self._deadline)
         except DynamoError as error:
@@ -292,7 +292,7 @@ def _has_found(found: Outcome, record: bytes | None) -> bool:
     return record is not None and isinstance(found, Fetched) and found.record == record
 
 
-def has_write(found: Outcome, write_id: bytes) -> bool:
+def _has_write(found: Outcome, write_id: bytes) -> bool:
     """Return whether a get has found an attempt of the write, even a superseded one."""
     record = found.record if isinstance(found, Fetched) else None
     # A search of the bytes is much cheaper than decoding them.

@@ -52,7 +52,7 @@ SWEEP_BATCH_SIZE = 32
 """Number of connections that are checked for timeouts in one batch."""
 PAUSE_S = 0.25
 """The process counts as having hung if a sweep is this late."""
-AFTER_PAUSE_S = 5.0
+AFTER_PAUSE_S = 1.0
 """How long requests that have arrived during a hang may take to reach their handlers."""
 INLINE_COMPRESSION_BYTES_MAX = 64 * 1024
 """Maximum size of a body that is compressed on the event loop, which takes about a millisecond.
