@@ -354,16 +354,11 @@ class SavedSettings(msgspec.Struct):
     access: list[AccessEntry] = []
     """Users, hashes of their credentials, and rights."""
 
-    def resolvers(self) -> Callable[[str], str]:
-        """Return a function that gives a bucket's resolver, or the empty string if it has none."""
-        known = {name: each.resolver for name, each in INITIAL_PROPERTIES.items()}
-        known |= {each.bucket: each.properties.get("resolver", "") for each in self.buckets}
-        return lambda bucket: known.get(bucket) or known.get(type_of(bucket)) or ""
-
     def last_write_wins(self) -> Callable[[str], bool]:
         """Return a function that tells whether a bucket's resolver is last-write-wins."""
-        resolver_of = self.resolvers()
-        return lambda bucket: resolver_of(bucket) == LAST_WRITE_WINS
+        known = {name: each.resolver for name, each in INITIAL_PROPERTIES.items()}
+        known |= {each.bucket: each.properties.get("resolver", "") for each in self.buckets}
+        return lambda bucket: (known.get(bucket) or known.get(type_of(bucket))) == LAST_WRITE_WINS
 
 
 _encode = msgspec.json.Encoder().encode

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.siblings import Record, Sibling, last_expire
-from dynamo_py.causality.visibility import has_one_winner
 from dynamo_py.causality.write_ids import original_timestamp_of
 
 Identity = tuple[bytes, int]
@@ -24,7 +24,7 @@ def has_late_sibling(
     identify: Callable[[Sibling], Identity],
     saved: Iterable[Identity],
     saved_times: tuple[int, int],
-    resolver: str,
+    is_last_write_wins: bool,
 ) -> bool:
     """Return whether a merge must keep ``record``, although none of its live ``values`` is newer.
 
@@ -37,7 +37,8 @@ def has_late_sibling(
     if record.timestamp() < saved_at:
         return False
     # Under last-write-wins, the backup's value beats all older values, however late they arrive.
-    if has_one_winner(values, resolver) and all(v.original_timestamp < saved_at for v in values):
+    has_one_winner = is_last_write_wins and not any(map(data_type_of, values))
+    if has_one_winner and all(each.original_timestamp < saved_at for each in values):
         return False
     count = partial(count_writes, values=values, saved_expire=saved_expire)
     # A restored value needs no protection, because another backup has it.

@@ -20,11 +20,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import reduce
-from operator import attrgetter
 
 from msgspec.structs import replace
 
-from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.data_types import (
     TypeState,
     data_type_of,
@@ -35,8 +33,6 @@ from dynamo_py.causality.data_types import (
 from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import Record, Sibling
-from dynamo_py.causality.version_vector import Dot
-from dynamo_py.config import BY_FIELD, LAST_WRITE_WINS
 from dynamo_py.errors import ProtocolError
 
 
@@ -76,14 +72,9 @@ def oldest_first(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     values = record.values(now_ms)
     if all(each.original_timestamp == each.timestamp for each in values):
         return values
-    # Replay the writes, including the deletes, as if each had seen the earlier ones. A superseded
-    # write counts as a delete, so that the values that had lost to it do not return.
-    superseded = (
-        Sibling(Dot(0, 0, 1), None, timestamp_of(each), each[TIMESTAMP_BYTES:])
-        for each in record.superseded
-    )
+    # Replay the writes, including the deletes, as if each had seen the earlier ones.
     writes: list[Sibling] = []
-    for write in Record(siblings=(*record.siblings, *superseded)).first_attempts():
+    for write in record.first_attempts():
         place = len(writes)
         while place and _is_kept(writes[place - 1], write):
             place -= 1
@@ -96,23 +87,6 @@ def _is_kept(earlier: Sibling, write: Sibling) -> bool:
     """Return whether ``write`` is a restore that would have kept ``earlier``, had it seen it."""
     is_newer = min(earlier.original_timestamp, earlier.timestamp) > write.original_timestamp
     return is_newer and earlier.is_value_at(milliseconds(write.timestamp))
-
-
-def has_one_winner(values: Sequence[Sibling], resolver: str) -> bool:
-    """Return whether rule 4 applies to ``values`` in a bucket with the property ``resolver``."""
-    return resolver == LAST_WRITE_WINS and not any(map(data_type_of, values))
-
-
-def restorable(values: Sequence[Sibling], resolver: str) -> Sequence[Sibling]:
-    """Return the live ``values`` of a key in the form that a restore compares and writes.
-
-    A restore gives all values the time of the newest, and only their order tells them apart. After
-    rule 6, the last value may not be the newest. Under last-write-wins it must not take the time
-    of a loser, and a merge by field must still find the newest value last.
-    """
-    if has_one_winner(values, resolver):
-        return [each for each in values if each.original_timestamp <= values[-1].original_timestamp]
-    return sorted(values, key=attrgetter("original_timestamp")) if resolver == BY_FIELD else values
 
 
 def current_state(

@@ -208,24 +208,6 @@ def test_a_restored_value_loses_only_to_a_value_that_the_restore_would_have_kept
     assert [each.value for each in visible_values(record, 60, True)] == visible
 
 
-@pytest.mark.parametrize(
-    ("replaced", "visible"),
-    [
-        ((30, None, 0, 0), b"restored"),
-        ((30, b"winner", 0, 0), b"restored"),
-        ((30, b"newer backup", 0, 25), b"restored"),
-        ((30, b"older backup", 0, 5), b"unseen"),
-        ((15, None, 0, 0), b"unseen"),
-    ],
-)
-def test_a_value_that_has_lost_stays_hidden_if_a_restore_replaces_the_winner(replaced, visible):
-    record = concurrent([replaced, (20, b"unseen", 0, 0)])
-    write_id = restored_write_id(timestamp_at(10), nonce=3)
-    write = Sibling(Dot(3, 0, 1), b"restored", timestamp_at(40), write_id)
-    record = record.update(concurrent([replaced]).context(), write)
-    assert [each.value for each in visible_values(record, 60, True)] == [visible]
-
-
 @pytest.mark.parametrize("seed", range(5))
 def test_concurrent_writes_and_restores_end_as_if_each_had_seen_the_earlier_ones(seed):
     chance = random.Random(seed)

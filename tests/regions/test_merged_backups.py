@@ -159,9 +159,8 @@ async def test_a_restored_value_loses_to_a_newer_concurrent_value_but_not_to_an_
     await back_up(place.child("old"), eu)
     await caught_up(sim)
     sim.cut("us")
-    await eu.bucket("b").delete("k")
-    await trio.sleep(1)
     await (us.bucket("b").overwrite("k", late) if late else us.bucket("b").delete("k"))
+    await eu.bucket("b").delete("k")
     await trio.sleep(1)
     await restore(place.child("old"), eu)
     await heal(sim)
@@ -188,40 +187,6 @@ async def test_a_value_that_had_expired_does_not_hide_a_restored_one(sim, eu, us
     assert (await us.bucket("b").get("k")).values == (b"saved",)
 
 
-async def number_in(store):
-    return (await store.bucket("b", codec="json").get("k")).one()["n"]
-
-
-@pytest.mark.parametrize("is_delete_seen", [False, True])
-@pytest.mark.parametrize(("resolver", "read"), [("last_write_wins", 1), ("fields", 3)])
-@in_regions({"eu": 1, "us": 1, "ap": 1}, replicas=1)
-async def test_backups_and_merges_use_the_value_that_readers_see_after_a_race_with_a_restore(
-    sim, eu, us, ap, place, resolver, read, is_delete_seen
-):
-    await eu.admin.set_bucket("b", resolver=resolver)
-    for number in (1, 2):
-        await eu.bucket("b").overwrite("k", b'{"n":%d}' % number)
-        await back_up(place.child(str(number)), eu)
-    await caught_up(sim)
-    sim.cut("us"), sim.cut("ap")
-    await us.bucket("b").overwrite("k", b'{"n":3}')
-    await trio.sleep(1)
-    await (eu if is_delete_seen else ap).bucket("b").delete("k")
-    await trio.sleep(1)
-    await restore(place.child("1"), eu, replaces=True)
-    await heal(sim)
-    assert await number_in(eu) == await number_in(us) == read
-    await back_up(place.child("raced"), eu)
-    assert await survey(place.child("raced"), eu) == {comparing.KeyStatus.SAME: 1}
-    await restore(place.child("2"), eu)
-    assert await number_in(eu) == max(read, 2)
-    await restore(place.child("raced"), eu)
-    assert await number_in(eu) == max(read, 2)
-    await eu.bucket("b").delete("k")
-    await restore(place.child("raced"), eu)
-    assert await number_in(eu) == read
-
-
 @in_two_regions
 async def test_a_loser_of_last_write_wins_does_not_keep_a_newer_backup_out(sim, eu, us, place):
     await eu.admin.set_bucket("b", resolver="last_write_wins")
@@ -236,24 +201,6 @@ async def test_a_loser_of_last_write_wins_does_not_keep_a_newer_backup_out(sim, 
     await heal(sim)
     await restore(place.child("new"), eu)
     assert (await eu.bucket("b").get("k")).values == (b"new",)
-
-
-@in_two_regions
-async def test_a_loser_stays_hidden_if_the_winner_expires_during_a_restore(sim, eu, us, place):
-    await eu.admin.set_bucket("b", resolver="last_write_wins")
-    await caught_up(sim)
-    sim.cut("us")
-    await us.bucket("b").put("k", b"loser")
-    await trio.sleep(1)
-    await eu.bucket("b").put("k", b"winner", ttl=30)
-    await heal(sim)
-    await back_up(place, eu)
-    await eu.bucket("b").delete("k")
-    async with restoration(place, eu) as run:
-        await run.survey()
-        await trio.sleep(30)
-        await run.write()
-    assert (await eu.bucket("b").get("k")).values == ()
 
 
 @pytest.mark.parametrize("is_raced", [False, True])

@@ -18,8 +18,7 @@ from dynamo_py.causality.data_types import (
     encode_state,
 )
 from dynamo_py.causality.siblings import EXPIRY_FIELD, stamp_in
-from dynamo_py.causality.visibility import live_values, restorable, visible_values
-from dynamo_py.config import LAST_WRITE_WINS
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.client.buckets import is_strong
@@ -31,7 +30,7 @@ class ValueChooser:
 
     def __init__(self, settings: SavedSettings, now_ms: int) -> None:
         self._now_ms = now_ms
-        self._resolver_of = settings.resolvers()
+        self._is_last_write_wins = settings.last_write_wins()
 
     def choose(self, row: BackupRow, routing_key: bytes) -> tuple[int, list[SavedValue]]:
         """Return the timestamp and the values to write when restoring ``row`` as ``routing_key``.
@@ -57,24 +56,19 @@ class ValueChooser:
         """
         # Build a record, so that the nodes' own rules decide which values are visible.
         record = Record(siblings=tuple(starmap(_sibling_of, enumerate(row.values))))
-        resolver = self._resolver_of(row.bucket)
-        if not visible_values(record, self._now_ms, resolver == LAST_WRITE_WINS):
+        if not visible_values(record, self._now_ms, self._is_last_write_wins(row.bucket)):
             return row.values[-1:]
-        # Each sibling's counter is its index in the row. See `_sibling_of`.
-        live = [
-            replace(each, timestamp=row.values[each.dot.counter].timestamp)
+        # Each sibling's timestamp is its index in the row. See `_sibling_of`.
+        return [
+            replace(row.values[each.timestamp], value=Base64(each.value or b""))
             for each in live_values(record, self._now_ms)
             # Siblings that expire together already have the same expiry time in the row.
-            if record.siblings[each.dot.counter].is_value_at(self._now_ms)
-        ]
-        return [
-            replace(row.values[each.dot.counter], value=Base64(each.value or b""))
-            for each in restorable(live, resolver)
+            if record.siblings[each.timestamp].is_value_at(self._now_ms)
         ]
 
 
 def _sibling_of(number: int, value: Value) -> Sibling:
-    """Convert a row's value to a sibling whose timestamp and counter are its ``number``."""
+    """Convert a row's value to a sibling whose timestamp is its ``number`` in the row."""
     write_id = number.to_bytes(16, "big")
     dot, data = Dot(0, 0, number), bytes_of(value.value)
     sibling = Sibling(dot, data, number, write_id, expires_ms=value.expires_ms)

@@ -38,17 +38,10 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.field_merge import with_explicit_times
 from dynamo_py.causality.late_siblings import has_late_sibling
-from dynamo_py.causality.siblings import (
-    EXPIRY_FIELD,
-    TYPE_FIELD,
-    ExpiryStamp,
-    is_expire_after,
-    last_expire,
-)
-from dynamo_py.causality.visibility import live_values, restorable, visible_values
+from dynamo_py.causality.siblings import EXPIRY_FIELD, ExpiryStamp, is_expire_after, last_expire
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
-from dynamo_py.cluster.maps.buckets import apply_write_defaults
-from dynamo_py.config import LAST_WRITE_WINS
+from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
 from dynamo_py.errors import (
     ConditionFailed,
     DeadlineExceeded,
@@ -152,18 +145,14 @@ class Restorer:
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
             # Only the clock of its coordinator decides whether a strong value has expired.
             now_ms = fetched.now_ms if is_strong(each.key) else own_ms
-            resolver = self._coordinator.view.buckets.properties_of_key(each.key).resolver
-            values = _values_in(record, now_ms, resolver)
-            if resolver == LAST_WRITE_WINS and _has_expired_winner(each.values, now_ms):
-                outcomes[number] = EXPIRED  # The other values must stay hidden.
-                continue
+            values = self._values_in(each.key, record, now_ms)
             # Without `since`, the backup is merged with the current data, and the newer side wins.
             # That needs a saved timestamp that is small enough to be stored in a write id.
             is_merge = not message.since and each.timestamp < ORIGINAL_TIMESTAMP_END
             target = _merged(each, values, now_ms) if is_merge else each
             wanted = _unexpired(target.values, now_ms)
             status = _status_if_kept(target, wanted, record, values, message)
-            if status is None and is_merge and _has_late_sibling(each, record, values, resolver):
+            if status is None and is_merge and self._has_late_sibling(each, record, values):
                 status = YOUNGER
             if status is None:
                 write = _write(target, wanted, record, message, now)
@@ -238,12 +227,18 @@ class Restorer:
         except DynamoError as error:
             return without_frames(error)
 
+    def _has_late_sibling(self, saved: SavedKey, held: Record, values: Sequence[Sibling]) -> bool:
+        bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
+        identify = attrgetter("value", "expires_ms")
+        known = map(identify, saved.values)
+        times = saved.timestamp, last_saved_expire(saved.values)
+        return has_late_sibling(held, values, identify, known, times, is_last_write_wins(bucket))
 
-def _values_in(held: Record, now_ms: int, resolver: str) -> Sequence[Sibling]:
-    """Return the live values of ``held``, or none if a later delete hides them from readers."""
-    if not visible_values(held, now_ms, resolver == LAST_WRITE_WINS):
-        return ()
-    return with_explicit_times(restorable(live_values(held, now_ms), resolver))
+    def _values_in(self, key: bytes, held: Record, now_ms: int) -> Sequence[Sibling]:
+        """Return the live values of ``held``, or none if a later delete hides them from readers."""
+        bucket = self._coordinator.view.buckets.properties_of_key(key)
+        is_visible = visible_values(held, now_ms, is_last_write_wins(bucket))
+        return with_explicit_times(live_values(held, now_ms)) if is_visible else ()
 
 
 def _status_if_kept(
@@ -287,14 +282,6 @@ def _status_if_kept(
     if since > 0 and written > since:
         return YOUNGER
     return OLDER if message.is_trial else None
-
-
-def _has_late_sibling(
-    saved: SavedKey, held: Record, values: Sequence[Sibling], resolver: str
-) -> bool:
-    identify = attrgetter("value", "expires_ms")
-    times = saved.timestamp, last_saved_expire(saved.values)
-    return has_late_sibling(held, values, identify, map(identify, saved.values), times, resolver)
 
 
 def _write(
@@ -376,11 +363,6 @@ def _replacing_context(held: Record, since: int) -> Context:
 
 def _unexpired(values: list[SavedValue], now_ms: int) -> list[SavedValue]:
     return [value for value in values if not 0 < value.expires_ms <= now_ms]
-
-
-def _has_expired_winner(values: list[SavedValue], now_ms: int) -> bool:
-    is_crdt = any(TYPE_FIELD in each.fields for each in values)
-    return not (is_crdt or _unexpired(values[-1:], now_ms))
 
 
 def _write_id(seed: bytes, timestamp: int, number: int) -> bytes:
