@@ -78,7 +78,7 @@ def test_a_frame_is_complete_with_its_last_byte(sent):
 
 @pytest.mark.parametrize("vector", VECTORS["frames"])
 def test_a_frame_has_the_bytes_in_the_vectors(vector):
-    not_in_vectors = ("body", "sent_ms", "other_ids", "delay_ms")
+    not_in_vectors = ("body", "sent_ms", "other_ids", "delay_ms", "overdue_ms")
     fields = {name: vector[name] for name in Frame.__struct_fields__ if name not in not_in_vectors}
     frame = Frame(**fields, body=bytes.fromhex(vector["body"]))
     written = bytes.fromhex(vector["bytes"])
