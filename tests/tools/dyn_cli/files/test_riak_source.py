@@ -235,6 +235,13 @@ def test_another_bucket_is_not_read_in_place_of_one_that_a_degraded_list_lacks(r
         source.buckets()
 
 
+def test_an_escaped_key_is_read_from_a_degraded_source(riak):
+    riak.index = lambda _: response(200, rb'{"keys":["\\xff"]}')
+    missing, found = response(404, b"", DEGRADED), response(200, b"x", PLAIN + DEGRADED)
+    riak.objects = {r"\xff": missing, "\N{REPLACEMENT CHARACTER}": found}
+    assert [row.text for row in riak.rows()] == [b"\xff"]
+
+
 def test_degraded_reads_are_reported(riak, capsys):
     riak.objects = {"a": response(200, b"x", PLAIN + DEGRADED), "b": response(404, b"", DEGRADED)}
     found, missing = riak.rows()

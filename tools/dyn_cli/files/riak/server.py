@@ -100,6 +100,10 @@ class _Buckets(msgspec.Struct):
     buckets: list[str]
 
 
+class _Unconfirmed(BadResponse):
+    """A degraded source has not found a key, which may exist all the same."""
+
+
 class _Properties(msgspec.Struct):
     props: dict[str, Any]
 
@@ -332,11 +336,14 @@ class RiakServer:
         kind = self._data_types[bucket.type]
         if not key:
             return [SourceKey(key, "an empty key cannot be read over HTTP")]
+        missing = []
         try:
             if kind:
                 values, loss = self._with_data_type(bucket, key, kind, bytes_max)
             else:
                 values, loss = self._siblings(bucket, key, bytes_max)
+        except _Unconfirmed as error:
+            values, missing = [], [SourceKey(key, str(error))]
         except (BadResponse, *UNREADABLE_ROW) as error:
             if isinstance(error, TooLarge) and bytes_max < ANSWER_BYTES_MAX:
                 raise
@@ -345,7 +352,9 @@ class RiakServer:
             return [SourceKey(key, ImportedKey(bucket.native, key, values), loss)]
         # The listing may have escaped bytes of the key, so try again with those bytes.
         unescaped = _ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), key)
-        return [] if unescaped == key else self._read_key(bucket, unescaped, bytes_max=bytes_max)
+        if unescaped == key:
+            return missing
+        return self._read_key(bucket, unescaped, bytes_max=bytes_max) or missing
 
     def _fetch(self, path: str, query: dict[str, Any], bytes_max: int) -> tuple[Head, bytes]:
         """Get a key's object. If it is missing without a tombstone, ask again for any replica."""
@@ -356,7 +365,7 @@ class RiakServer:
             # a handoff.
             answer = self._link.get(f"{path}?{urlencode(query | _ANY_REPLICA)}", bytes_max)
             if answer[0].status == 404 and (head.is_degraded or answer[0].is_degraded):
-                raise BadResponse("the source is degraded, and cannot find this listed key")
+                raise _Unconfirmed("the source is degraded, and cannot find this listed key")
         self._note_if_degraded(answer[0])
         return answer
 
