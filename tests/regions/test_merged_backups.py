@@ -251,5 +251,4 @@ async def test_a_merge_warns_of_unordered_backups_whatever_happens_to_their_expi
     await restore(place.child(order[1]), eu)
     if order == ("new", "old") and change == "newest expires":  # The merge keeps all siblings.
         assert len((await bucket.get("k")).siblings) == 2
-    else:
-        assert (UNORDERED in caplog.text) == ("old" in order)
+    assert (UNORDERED in caplog.text) == ("old" in order)

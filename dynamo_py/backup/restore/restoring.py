@@ -69,9 +69,9 @@ FAILURES_MAX = 100
 """Maximum number of rejected keys that are reported individually."""
 
 UNORDERED = (
-    "some keys have other siblings from a backup that you have restored before, and the merge"
-    " cannot tell which backup is newer: merge the newer backup last, and first delete any of"
-    " these keys that have got another TTL or lost a sibling to expiry since"
+    "this backup and one that you have restored before differ in the siblings of some keys, so the"
+    " order of the merges may matter: merge the newer backup last; if siblings have expired or got"
+    " another TTL in between, that merge keeps their keys unless you delete them"
 )
 
 log = get_logger("dynamo_py.backup.restore.restoring")
