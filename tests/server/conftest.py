@@ -161,7 +161,6 @@ class Door:
             timers=Timers(trio.current_time),
             in_flight=self.in_flight,
             committed_reads=None,
-            forget_after_ms=lambda: 60_000,
         )
         unused = cast(Any, None)
         handlers = TaskHandlers(

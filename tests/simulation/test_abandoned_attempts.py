@@ -154,6 +154,22 @@ def test_a_client_whose_clock_was_slowed_while_it_was_idle_can_write(rate, nodes
     Simulation(seed=1, nodes=nodes, partitions=8).run(main)
 
 
+def test_an_earlier_hang_does_not_make_a_node_reject_an_upload_on_a_slow_link():
+    async def main(sim):
+        async with sim.client("app") as store:
+            await idle(store, 0)
+            sim.pause(1)
+            await trio.sleep(3)
+            sim.resume(1)
+            await trio.sleep(5)
+            sim.network.throttle([("app", sim.host(1).machine)], 30_000)
+            for _ in range(3):
+                await store.bucket("b").overwrite("k", bytes(78_000))
+            assert (await store.bucket("b").get("k")).exists
+
+    Simulation(seed=1, nodes=1, partitions=8).run(main)
+
+
 @pytest.mark.parametrize("hung", [1, 2, 3])
 @pytest.mark.parametrize("lead_s", [0.0004, 0.0008, 0.0012, 0.0016])
 def test_a_key_that_is_deleted_after_its_restore_does_not_return(hung, lead_s):

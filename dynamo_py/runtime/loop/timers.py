@@ -139,10 +139,12 @@ class Timers:
         self._add(timer, steps[0][0])
         return timer
 
-    def longest_pause_s(self) -> float:
-        """Return the largest recent lag, including a pause that `run` has not noticed yet."""
+    def longest_pause_s(self, within_s: float) -> float:
+        """Return about the longest pause that has ended in the last ``within_s``, even if `run` has
+        not noticed it yet."""
         now_s = self._monotonic()
-        return max(self.lag.largest_s(now_s), now_s - self._wakes_at)
+        noticed_s = (each.longest_s for each in self.lag.paused if each.last_s >= now_s - within_s)
+        return max([0.0, now_s - self._wakes_at, *noticed_s])
 
     def _add(self, timer: Timer, delay_s: float) -> None:
         self._number += 1  # Timers that are due at the same time fire in the order they were set.

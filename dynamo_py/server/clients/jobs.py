@@ -47,8 +47,6 @@ class ServingNode(NamedTuple):
     in_flight: InFlight
     committed_reads: CommittedReads | None
     """None if the node may have peers."""
-    forget_after_ms: Callable[[], int]
-    """Returns the minimum age at which a record is trimmed or purged."""
 
 
 class ClientJob(msgspec.Struct, gc=False):

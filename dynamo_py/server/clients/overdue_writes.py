@@ -10,16 +10,20 @@ The decision must not wait for anything, because the link's next write would ove
 from __future__ import annotations
 
 from dynamo_py.net.links.trio_link import Link
-from dynamo_py.server.clients.jobs import ServingNode
+from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.wire.key_requests import is_repeatable
 from dynamo_py.wire.messages import Message, changes_state
 
+OVERDUE_S_MAX = 60.0
+"""Maximum delay that may count as clock drift. By default, a key can be purged after this time."""
 
-def is_abandoned(node: ServingNode, link: Link, message: Message, overdue_ms: int) -> bool:
+
+def is_abandoned(timers: Timers, link: Link, message: Message, overdue_ms: int) -> bool:
     """Return whether ``message`` is an overdue write that clock drift is unlikely to explain."""
     # A retry does not apply a change of a CRDT, so it needs this attempt.
     if not (changes_state(message) and is_repeatable(message)):
         return False
+    overdue_s = overdue_ms / 1000
     # The timers notice only a part of a hang.
-    has_hung = 1000 * node.timers.longest_pause_s() >= overdue_ms / 2
-    return has_hung or link.has_ended() or overdue_ms >= node.forget_after_ms()
+    has_hung = timers.longest_pause_s(within_s=overdue_s) >= overdue_s / 2
+    return has_hung or link.has_ended() or overdue_s >= OVERDUE_S_MAX

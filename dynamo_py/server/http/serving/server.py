@@ -85,7 +85,7 @@ class HttpServer:
     _shedding: Shedding
     _sweep_due_s = math.inf
     _resumed_s = -math.inf
-    """The time at which the latest hang has ended."""
+    """The time at which the latest hang, or the backlog that it has caused, has ended."""
 
     def __init__(
         self,
@@ -177,6 +177,8 @@ class HttpServer:
             while True:
                 await backlog.before_accept(is_overloaded=self._shedding.is_overloaded)
                 connection = await listening.accept()
+                if self._has_hung() and listening.waiting():  # The backlog dates from the hang.
+                    self._resumed_s = self._clock.monotonic()
                 try:
                     # Read before starting a task, so that refusing a TLS handshake costs little.
                     arrived = connection.receive_now(READ_BYTES)
