@@ -140,8 +140,8 @@ class Timers:
         return timer
 
     def longest_pause_s(self, within_s: float) -> float:
-        """Return about the longest pause that has ended in the last ``within_s``, even if `run` has
-        not noticed it yet."""
+        """Estimate the longest pause that has ended in the last ``within_s``, including a pause
+        that `run` has not noticed yet."""
         now_s = self._monotonic()
         noticed_s = (each.longest_s for each in self.lag.paused if each.last_s >= now_s - within_s)
         return max([0.0, now_s - self._wakes_at, *noticed_s])

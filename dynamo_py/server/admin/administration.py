@@ -141,7 +141,7 @@ class Administration:
     async def _turn(
         self, message: Message, deadline: float, user: str | None, link: Link | None
     ) -> AsyncIterator[None]:
-        """Wait for a change's turn, and reject it if it has lost its right or its client."""
+        """Wait for a change's turn, and reject it if its right is revoked or its client gone."""
         control, login = self._access_control, None if link is None else link.login
         was_valid = control is not None and login is not None and control.is_valid(login)
         async with self._order.turn(deadline - self._monotonic()):

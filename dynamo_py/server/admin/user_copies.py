@@ -44,7 +44,8 @@ class UserCopies:
         self, entries: list[AccessEntry], timeout_s: float, *, is_urgent: bool
     ) -> bool:
         """Wait until another machine has ``entries`` on disk, if the cluster has such a machine.
-        Return False if any member is down or silent.
+
+        Return False if any member is down or silent. ``is_urgent`` selects `URGENT_S`.
 
         Without ``entries``, send all users, because the request may be the retry of a change that
         no other machine has yet. Raises `QuorumNotMet` if no other machine confirms in time.

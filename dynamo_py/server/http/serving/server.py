@@ -50,9 +50,9 @@ SWEEP_S = 1.0
 """Interval at which each connection is checked for timeouts."""
 SWEEP_BATCH_SIZE = 32
 """Number of connections that are checked for timeouts in one batch."""
-PAUSE_S = 0.25
+HANG_S = 0.25
 """The process counts as having hung if a sweep is this late."""
-AFTER_PAUSE_S = 1.0
+AFTER_HANG_S = 1.0
 """How long requests that have arrived during a hang may take to reach their handlers."""
 INLINE_COMPRESSION_BYTES_MAX = 64 * 1024
 """Maximum size of a body that is compressed on the event loop, which takes about a millisecond.
@@ -270,7 +270,7 @@ class HttpServer:
                 self._sweep_due_s = self._clock.monotonic() + SWEEP_S / len(batches)
                 await trio.sleep(SWEEP_S / len(batches))
                 now_s = self._clock.monotonic()
-                if now_s > self._sweep_due_s + PAUSE_S:
+                if now_s > self._sweep_due_s + HANG_S:
                     self._resumed_s = now_s
                 for http in batch:
                     if now_s >= http.sweep_at_s:
@@ -339,7 +339,7 @@ class HttpServer:
     def _has_hung(self) -> bool:
         """Return whether this process has just resumed, even if `_sweep` has not noticed it yet."""
         now_s = self._clock.monotonic()
-        return now_s > self._sweep_due_s + PAUSE_S or now_s < self._resumed_s + AFTER_PAUSE_S
+        return now_s > self._sweep_due_s + HANG_S or now_s < self._resumed_s + AFTER_HANG_S
 
     async def _run_job(self, job: _Job) -> None:
         """Run an asynchronous handler, and send its response whole or as a stream."""
