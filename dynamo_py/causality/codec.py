@@ -26,6 +26,7 @@ from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import (
     EXPIRY_FIELD,
     NOTHING_SEEN,
+    ORIGIN_FIELD,
     RESETS_FIELD,
     Context,
     Record,
@@ -180,12 +181,15 @@ def without_expiry_stamps(data: bytes) -> bytes:
     return encode_record(msgspec.structs.replace(record, siblings=siblings))
 
 
-def without_resets(data: bytes) -> bytes:
-    """Apply and remove the resets of an encoded record. Release 0.6 would back them up."""
-    if not has_fields(data) or RESETS_FIELD.encode() not in data:
+def without_marks(data: bytes) -> bytes:
+    """Apply the resets of a record, and remove them and the origins. 0.6 would back them up."""
+    if not has_fields(data) or not (RESETS_FIELD.encode() in data or ORIGIN_FIELD.encode() in data):
         return data
     record = decode_record(data)
-    siblings = tuple(with_field(each, RESETS_FIELD, b"") for each in reconciled(record.siblings))
+    siblings = tuple(
+        with_field(with_field(each, RESETS_FIELD, b""), ORIGIN_FIELD, b"")
+        for each in reconciled(record.siblings)
+    )
     return encode_record(msgspec.structs.replace(record, siblings=siblings))
 
 

@@ -29,10 +29,10 @@ bound of both inputs, so replicas that keep merging converge on the same record.
 
 The expiry time is the only part of a sibling that can change. A changed sibling keeps its dot, and
 gets an `ExpiryStamp` in a reserved named field. In a merge, each remaining sibling takes the expiry
-time from the latest change to the same write. A CRDT also takes it from the other versions of that
-CRDT, even superseded ones, because each operation replaces the CRDT's sibling, unless it had
-already expired next to the changed version. These rules for CRDTs are not associative, but stamps
-only increase, so replicas still converge.
+time from the latest change to the same write. An edit replaces a sibling, so it also takes the time
+from other versions, even superseded ones: an update from those with the same `ExpiryOrigin`, and a
+CRDT from all its versions, unless it had already expired next to the changed version. These rules
+for edits are not associative, but stamps only increase, so replicas still converge.
 
 Invariants:
 
@@ -47,6 +47,7 @@ version vector set).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -73,6 +74,7 @@ from dynamo_py.causality.attempts import (
 from dynamo_py.causality.hlc import AHEAD_MS_MAX, TIMESTAMP_MAX, milliseconds
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.causality.write_ids import original_timestamp_of
+from dynamo_py.errors import UNREADABLE
 
 NEVER_EXPIRES = 0
 TYPE_FIELD = "type"
@@ -84,7 +86,9 @@ TIMES_FIELD = ":times"
 """Name of the sibling field that stores the times of `dynamo_py.causality.field_times`."""
 RESETS_FIELD = ":resets"
 """Name of the sibling field that stores the resets of `dynamo_py.causality.resets`."""
-NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD)
+ORIGIN_FIELD = ":origin"
+"""Name of the sibling field that stores the `ExpiryOrigin`."""
+NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD, ORIGIN_FIELD)
 """The fields that nodes maintain, and that are not part of a value."""
 DORMANT = b"\0"
 """Suffix of a *dormant* stamp, which only backups and restores read. In a merge, it counts as no
@@ -108,6 +112,24 @@ class ExpiryStamp(NamedTuple):
 
 
 NO_STAMP = ExpiryStamp(0, is_change=False)
+
+
+class ExpiryOrigin(NamedTuple):
+    """Tells which concurrent `expire` calls apply to an edit that has derived its expiry time."""
+
+    write_id: bytes
+    """The last write that has set the expiry time regardless of the old one. Empty for a CRDT."""
+    ttl_after: int = 0
+    """The timestamp after which an `expire` with a TTL applies."""
+    never_after: int = 0
+    """The timestamp after which an `expire` with ``NEVER`` applies."""
+
+    def encode(self) -> bytes:
+        """Return the content of `ORIGIN_FIELD`."""
+        return msgspec.msgpack.encode(self)
+
+
+_origins = msgspec.msgpack.Decoder(ExpiryOrigin)
 
 
 def stamp_in(fields: Mapping[str, bytes]) -> ExpiryStamp:
@@ -169,6 +191,19 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         return NO_STAMP
 
     @property
+    def expiry_origin(self) -> ExpiryOrigin:
+        """The origin of ``expires_ms``. A write that is not an edit is its own origin."""
+        return ExpiryOrigin(self.write_id)
+
+    def yields_to(self, stamp: ExpiryStamp, expires_ms: int) -> bool:
+        """Return whether an `expire` with ``stamp`` overrides this sibling's expiry time."""
+        own, origin = self.expiry_stamp, self.expiry_origin
+        after = origin.ttl_after if expires_ms else origin.never_after
+        if last_expire([own]):  # The expiry time now comes from an `expire`, not from the edit.
+            after = min(origin.ttl_after, origin.never_after)
+        return own < stamp and after < stamp.timestamp
+
+    @property
     def value_fields(self) -> dict[str, bytes]:
         """The named fields that belong to the value, which excludes the `NODE_FIELDS`."""
         return {}
@@ -198,6 +233,14 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
     def original_stamp(self) -> ExpiryStamp:
         """See `Sibling.original_stamp`."""
         return _decode_stamp(dict(self.fields).get(EXPIRY_FIELD, b"")[: TIMESTAMP_BYTES + 1])
+
+    @property
+    def expiry_origin(self) -> ExpiryOrigin:
+        """See `Sibling.expiry_origin`."""
+        if content := dict(self.fields).get(ORIGIN_FIELD):
+            with suppress(*UNREADABLE):  # An older node stores any field that a client sends.
+                return _origins.decode(content)
+        return ExpiryOrigin(self.write_id)
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -605,17 +648,17 @@ def _with_latest_expiry(
     def applies(change: Sibling) -> bool:
         if change.write_id == sibling.write_id:
             return True
-        # A change to another write applies only if this sibling has a stamp, and an older one.
-        # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
-        # would never accept another expiry time for such a write, so replicas would not converge.
-        if not NO_STAMP < sibling.expiry_stamp < change.expiry_stamp:
+        if not sibling.yields_to(change.expiry_stamp, change.expires_ms):
             return False
-        if _had_expired_beside(sibling, change, kept):
+        # The expiry time must not have passed when this version was written, because the edit that
+        # wrote the version would be lost.
+        if not change.is_value_at(written_ms) or change.value_fields.get(TYPE_FIELD) != data_type:
             return False
-        # Only versions of the same type of CRDT share an expiry time. It must not have passed when
-        # this version was written, because the operation that wrote the version would be lost.
-        is_in_time = change.is_value_at(written_ms)
-        return is_in_time and bool(data_type) and change.value_fields.get(TYPE_FIELD) == data_type
+        if not data_type:
+            return change.expiry_origin.write_id == sibling.expiry_origin.write_id
+        # A CRDT needs a stamp. Release 0.3 drops it, or copies it next to a new expiry time. Its
+        # nodes would never accept another expiry time for such a write, so replicas would diverge.
+        return sibling.expiry_stamp > NO_STAMP and not _had_expired_beside(sibling, change, kept)
 
     latest = max((sibling, *filter(applies, changes)), key=_by_expiry_change)
     if latest is sibling:

@@ -13,7 +13,7 @@ import pytest
 from dynamo_py.backup.format import bytes_of, row_of
 from dynamo_py.caches.numbers import HeldValue
 from dynamo_py.causality import EMPTY, HybridClock, Minter, decode_record, encode_record, removals
-from dynamo_py.causality.codec import without_resets
+from dynamo_py.causality.codec import without_marks
 from dynamo_py.causality.data_types import (
     TYPE_FIELD,
     Operation,
@@ -61,7 +61,7 @@ class Replica:
             before_fields=lambda: None,
             may_hold_hints=lambda: False,
         )
-        self.maker.stores_resets = True
+        self.maker.stores_marks = True
 
     def write(self, context, value, expires_ms=0, write_id=b"", **options):
         self.world.now_ms += 10
@@ -197,9 +197,9 @@ def delete_elsewhere(world, one, other):
 
 
 def as_an_older_release(world, one, other):
-    one.maker.stores_resets = False
+    one.maker.stores_marks = False
     one.delete()
-    one.maker.stores_resets = True
+    one.maker.stores_marks = True
 
 
 @pytest.mark.parametrize("kind", ["counter", "set", "map"])
@@ -443,7 +443,7 @@ def test_a_tombstone_that_has_missed_its_purge_does_not_make_a_new_assignment_su
 def test_an_older_client_gets_the_corrected_value_without_the_resets():
     one, other = added_during_a_delete()
     one.receive(other)
-    sent = without_resets(encode_record(one.record))
+    sent = without_marks(encode_record(one.record))
     assert RESETS_FIELD.encode() not in sent
     assert merged_state(decode_record(sent).siblings, "counter").amount() == 4
 

@@ -81,6 +81,7 @@ from dynamo_py.storage.replica.expiry import (
     expiry_changed_since,
     with_inherited_stamp,
     with_new_expiry,
+    with_origin,
     with_overlap_at,
 )
 from dynamo_py.storage.replica.recent_states import RecentStates
@@ -158,6 +159,15 @@ class Write(msgspec.Struct, frozen=True, gc=False):
         return fields
 
     @property
+    def is_edit(self) -> bool:
+        """Whether the new expiry time may depend on the old one."""
+        if self.data_type or TYPE_FIELD in self.fields:  # A permanent CRDT needs only its stamp.
+            return self.data_type in DATA_TYPES and self.expires_ms > 0
+        if self.expiry_seen is None or self.value is None or self.is_restore:
+            return False
+        return self.has_default_ttl or self.expiry_seen != IF_NOT_EXPIRED
+
+    @property
     def is_plain(self) -> bool:
         """Whether the write has an empty or no context, and no fields, data type or siblings."""
         context = self.context
@@ -224,8 +234,8 @@ class RecordMaker:
         """Whether this node has been the only member since the process started. If so, metadata
         that only guards against older records is trimmed during each write. A short-lived process
         would exit before the tombstone collector could trim it."""
-        self.stores_resets = False
-        """Whether to store the resets of CRDTs. They need other members, none of them older."""
+        self.stores_marks = False
+        """Whether to store resets and expiry origins, which need other members, all on 0.7."""
         self.before_forgetting: Subscribers[[]] = Subscribers()
         """Called before a node that `is_alone` trims or purges a record, or folds a data type."""
         self.retry_window_ms: Callable[[], int] = lambda: 0
@@ -316,7 +326,7 @@ class RecordMaker:
         context = seen.merge(held.context()) if write.is_last_alone else seen
         self._check_sibling_allowed(held, context, write)
         _reject_late_retry(held, write)
-        resets = self._resets_for(held, context, write) if self.stores_resets else None
+        resets = self._resets_for(held, context, write) if self.stores_marks else None
         record, sibling = self._updated(key, held, context, write, resets)
         if write.value is not None and len(record.siblings) >= SIBLINGS_WARNING:
             self.sibling_warnings.note(key, record.writes())
@@ -427,6 +437,7 @@ class RecordMaker:
                 # sibling that has kept them alive.
                 if TIMES_FIELD in each.fields:
                     record = with_overlap_at(record, milliseconds(timestamp))
+            sibling = self._with_origin(sibling, held, each)
             if resets is not None and (each.value is None or TYPE_FIELD in each.fields):
                 sibling = with_field(sibling, RESETS_FIELD, encode_resets(resets))
             record = record.update(context, sibling)
@@ -435,6 +446,13 @@ class RecordMaker:
             before = timestamp
         assert first is not None, "there is one write"
         return record, first
+
+    def _with_origin(self, new: Sibling, held: Record, write: Write) -> Sibling:
+        """Return ``new`` with the origin of its expiry time, if ``write`` is an edit."""
+        if not (self.stores_marks and write.is_edit):
+            return new
+        self._before_fields()
+        return with_origin(new, held, self._wall_ms(), has_default_ttl=write.has_default_ttl)
 
     def _overwritten(self, key: bytes, short: bytes, copy: bytes, write: Write) -> Written | None:
         """Apply a write that replaces the record's only value, or return None for any other write.
@@ -472,6 +490,8 @@ class RecordMaker:
         dot = self.minter.mint(short, held.vector)
         timestamp = self._clock.next_after(seen.timestamp)
         sibling = Sibling(dot, write.value, timestamp, write_id, False, write.expires_ms)
+        if write.expiry_seen is not None:
+            sibling = self._with_origin(sibling, held, write)
         record = held.overwritten(sibling, seen.seen)
         if self.is_alone:
             record = self._trimmed(record)
@@ -546,7 +566,9 @@ class RecordMaker:
             timestamp = self._clock.next_after(timestamp)
             attempts.append(attempt_of(timestamp, write.write_id))
         context = Context(context.vector, timestamp, context.seen)
-        resets = draft.resets if self.stores_resets else None
+        resets = draft.resets if self.stores_marks else None
+        if last.has_default_ttl and not all(write.has_default_ttl for write, _ in earlier):
+            last = msgspec.structs.replace(last, has_default_ttl=False)
         record, sibling = self._updated(key, held, context, _with_value_of(draft, last), resets)
         if draft.is_overgrown:
             self.growth_warnings.note(key, len(sibling.value or b""))

@@ -1,0 +1,155 @@
+"""An `expire` reaches the edits that have not seen it, and no other write."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo_py.causality import (
+    EMPTY,
+    HybridClock,
+    Minter,
+    decode_record,
+    encode_record,
+    merge_all,
+    timestamp_at,
+)
+from dynamo_py.causality.codec import without_marks
+from dynamo_py.causality.data_types import Operation, encode_change
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, with_field
+from dynamo_py.storage.replica.expiry import with_new_expiry
+from dynamo_py.storage.replica.writes import RecordMaker, Write
+
+EDITS = {
+    "": ("keep", "renew"),
+    "set": ("keep", "renew"),
+    "counter": ("keep", "first ttl"),
+}
+EXPIRES = ("expire", "never")
+MEMBER = Operation(added={"": (b"m",)})
+
+
+class Key:
+    """Applies calls to the records of one key. Each call that sets a TTL has its own time."""
+
+    def __init__(self, data_type, seed=0):
+        self.data_type, self.random, self.now_ms = data_type, random.Random(seed), 1_000_000
+        self.maker = RecordMaker(
+            Minter(self.random),
+            HybridClock(lambda: self.now_ms),
+            wall_ms=lambda: self.now_ms,
+            before_fields=lambda: None,
+            may_hold_hints=lambda: False,
+        )
+        self.maker.stores_marks = True
+        self.model_ms = 0
+        """The expiry time if all calls so far had gone to one replica."""
+
+    def after(self, held, call):
+        self.now_ms += 10
+        new_ms = self.now_ms + 100 * self.random.randrange(1000, 100_000)
+        if call in ("never", "permanent"):
+            self.model_ms = 0
+        elif call in ("expire", "ttl") or call == ("renew" if self.model_ms else "first ttl"):
+            self.model_ms = new_ms
+        if call in EXPIRES:
+            return with_new_expiry(held, timestamp_at(self.now_ms), self.model_ms, self.now_ms)
+        write = Write(held.context(), b"v", self.random.randbytes(16), False, 0)
+        if call == "delete":
+            write = replace(write, value=None)
+        elif self.data_type:
+            operation = Operation(amounts={"": 1}) if self.data_type == "counter" else MEMBER
+            write = replace(write, value=encode_change(operation), data_type=self.data_type)
+            if call not in ("keep", "permanent"):
+                write = replace(write, expires_ms=new_ms, has_default_ttl=call == "renew")
+        elif call == "renew" and expiry_of(held):
+            write = replace(
+                write, expires_ms=new_ms, has_default_ttl=True, expiry_seen=IF_NOT_EXPIRED
+            )
+        elif call in ("keep", "renew"):
+            write = replace(write, expires_ms=expiry_of(held), expiry_seen=held.expiry_timestamp())
+        elif call == "ttl":
+            write = replace(write, expires_ms=new_ms)
+        stored = encode_record(held) if held.siblings else None
+        return decode_record(self.maker.after(0, b"k", stored, write, None).encoded)
+
+
+def expiry_of(record):
+    (expires_ms,) = {each.expires_ms for each in record.values(0)}
+    return expires_ms
+
+
+@pytest.mark.parametrize("data_type", EDITS)
+def test_an_outdated_replica_never_changes_the_expiry_time(data_type):
+    for seed in range(150):
+        key = Key(data_type, seed)
+        states = [EMPTY]
+        for step in range(8):
+            call = key.random.choice((*EDITS[data_type], *EXPIRES, "delete")) if step else "delete"
+            held = key.after(states[-1], call)
+            if call == "delete":
+                held = key.after(held, key.random.choice(("ttl", "permanent")))
+            assert expiry_of(held) == key.model_ms, seed
+            assert all(held.merge(old) == old.merge(held) == held for old in states), seed
+            states.append(held)
+
+
+@pytest.mark.parametrize("data_type", EDITS)
+@pytest.mark.parametrize("start", ["ttl", "permanent"])
+def test_an_unseen_expire_counts_as_made_at_its_time(data_type, start):
+    for edit, expire, position in itertools.product(EDITS[data_type], EXPIRES, range(3)):
+        key = Key(data_type)
+        here = there = key.after(EMPTY, start)
+        for _ in range(position):
+            there = key.after(there, edit)
+        here = key.after(here, expire)
+        expected_ms = key.model_ms
+        for _ in range(2 - position):
+            before, there = there, key.after(there, edit)
+            # An edit that has set no TTL on its own side counts as made before the `expire`.
+            if expiry_of(there) != expiry_of(before):
+                expected_ms = key.model_ms
+        assert here.merge(there) == there.merge(here)
+        assert expiry_of(here.merge(there)) == expected_ms, (edit, expire, position)
+
+
+@pytest.mark.parametrize("data_type", EDITS)
+@pytest.mark.parametrize("expire", EXPIRES)
+def test_edits_on_both_sides_get_the_last_expire_in_any_order_of_merges(data_type, expire):
+    key = Key(data_type)
+    start = key.after(EMPTY, "ttl")
+    first = key.after(start, "never")
+    edited = key.after(key.after(first, expire), "keep")
+    for records in itertools.permutations((start, first, edited, key.after(start, "keep"))):
+        assert expiry_of(merge_all(records)) == key.model_ms
+
+
+@pytest.mark.parametrize("call", ["ttl", "permanent"])
+def test_an_expire_does_not_reach_the_updates_of_a_later_value_even_with_a_clock_ahead(call):
+    key = Key("")
+    start = key.after(EMPTY, "ttl")
+    ahead = with_new_expiry(start, timestamp_at(2 * key.now_ms), 3 * key.now_ms, key.now_ms)
+    updated = key.after(key.after(ahead, call), "keep")
+    assert updated.merge(ahead) == updated
+
+
+def test_an_expire_that_has_passed_does_not_remove_a_later_update():
+    key = Key("")
+    start = key.after(EMPTY, "permanent")
+    ended = with_new_expiry(start, timestamp_at(key.now_ms + 1), key.now_ms + 2, key.now_ms)
+    updated = key.after(start, "keep")
+    assert updated.merge(ended) == updated
+
+
+def test_an_origin_is_hidden_from_older_clients_and_ignored_if_unreadable():
+    key = Key("")
+    start = key.after(EMPTY, "ttl")
+    updated = key.after(start, "keep")
+    (sibling,) = updated.siblings
+    assert sibling.expiry_origin == start.siblings[0].expiry_origin
+    assert not sibling.value_fields
+    assert ORIGIN_FIELD.encode() not in without_marks(encode_record(updated))
+    assert with_field(sibling, ORIGIN_FIELD, b"\xc1").expiry_origin.write_id == sibling.write_id

@@ -1,0 +1,58 @@
+"""An `expire` and a write in another region leave the expiry time of one of their orders."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+import trio
+
+from dynamo_py import NEVER
+from dynamo_py.testing import Simulation
+from tests.helpers.simulated_regions import caught_up
+
+
+def objects(store, name):
+    return store.bucket(name, codec="json", resolver="fields")
+
+
+EDITS = {
+    "value": lambda store, name, ttl: store.bucket(name).update("k", lambda _: b"v", ttl=ttl),
+    "fields": lambda store, name, ttl: objects(store, name).update(
+        "k", lambda old: {"n": old["n"] + 1 if old else 0}, ttl=ttl
+    ),
+    "counter": lambda store, name, ttl: store.bucket(name).counter("k").add(1, ttl=ttl),
+    "set": lambda store, name, ttl: store.bucket(name).set_of("k").add(1, ttl=ttl),
+}
+CASES = list(itertools.product(EDITS, ("b", "brief/"), (1000, NEVER), (None, 2000), (5000, NEVER)))
+
+
+@pytest.mark.slow
+def test_an_expire_and_an_edit_in_two_regions_give_the_result_of_an_order():
+    async def main(sim):
+        async with sim.client("x", region="eu") as eu, sim.client("y", region="us") as us:
+            await eu.admin.set_bucket("brief/", ttl=3000)
+            await caught_up(sim)
+            runs = list(itertools.product(enumerate(CASES), (eu, us), (False, True)))
+            names = [f"{case[1]}{case_id}-{n % 4}" for n, ((case_id, case), *_) in enumerate(runs)]
+            for name, ((_, (kind, _, start, *_)), *_) in zip(names, runs, strict=True):
+                await EDITS[kind](eu, name, start)
+            await caught_up(sim)
+            sim.cut("us")
+            for name, ((_, case), writer, expires_first) in zip(names, runs, strict=True):
+                kind, *_, ttl, new_ttl = case
+                if not expires_first:
+                    await EDITS[kind](writer, name, ttl)
+                await trio.sleep(0.01)
+                assert await eu.bucket(name).expire("k", new_ttl)
+                await trio.sleep(0.01)
+                if expires_first:
+                    await EDITS[kind](writer, name, ttl)
+            sim.heal()
+            await caught_up(sim)
+            for store, (case_id, case) in itertools.product((eu, us), enumerate(CASES)):
+                ttls = [await store.bucket(name).ttl("k") for name in names[4 * case_id :][:4]]
+                thousands = [ttl and round(ttl, -3) for ttl in ttls]
+                assert set(thousands[2:]) <= set(thousands[:2]), case
+
+    Simulation(regions={"eu": 3, "us": 3}, partitions=4).run(main)
