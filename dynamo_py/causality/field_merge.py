@@ -174,14 +174,24 @@ def with_explicit_times(values: Sequence[Sibling]) -> Sequence[Sibling]:
     """
     if len(values) < 2 or not any(map(valid_times_in, values)):
         return values
-    return list(map(with_own_times, values))
+    # Of the siblings without times that were restored together, only the last counts in a merge.
+    last_at = {each.original_timestamp: each for each in values if not valid_times_in(each)}
+    return [
+        with_own_times(each, is_beaten=last_at.get(each.original_timestamp) is not each)
+        for each in values
+    ]
 
 
-def with_own_times(sibling: Sibling) -> Sibling:
-    """Return ``sibling`` with the field times that its timestamp implies, unless it is a CRDT."""
+def with_own_times(sibling: Sibling, *, is_beaten: bool = False) -> Sibling:
+    """Return ``sibling`` with the field times that its timestamp implies, unless it is a CRDT.
+
+    With ``is_beaten``, a sibling without times is dated just before its timestamp.
+    """
     if data_type_of(sibling):
         return sibling
     timestamp, value = sibling.original_timestamp, sibling.value or b""
+    if is_beaten and not valid_times_in(sibling):
+        timestamp = max(0, timestamp - 1)
     content = valid_times_in(sibling) or encode_times(all_changed_at(timestamp), value, ())
     fields = dict(sibling.fields) if type(sibling) is SiblingWithFields else {}
     return with_fields(sibling, fields | {TIMES_FIELD: dated(content, timestamp)})

@@ -83,6 +83,22 @@ def oldest_first(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     return tuple(sorted(values, key=lambda each: places[each.write_id]))
 
 
+def has_restore_raced(record: Record) -> bool:
+    """Return whether rule 6 may err, because a restore has missed an earlier plain value.
+
+    The rule cannot take a write into account that has been superseded, such as a delete in between.
+    """
+    if len(record.siblings) < 2:
+        return False
+    plain = [each for each in record.siblings if each.value is not None and not data_type_of(each)]
+    return any(
+        other.timestamp < each.timestamp and other.original_timestamp != each.original_timestamp
+        for each in plain
+        if each.original_timestamp != each.timestamp
+        for other in plain
+    )
+
+
 def _is_kept(earlier: Sibling, write: Sibling) -> bool:
     """Return whether ``write`` is a restore that would have kept ``earlier``, had it seen it."""
     is_newer = min(earlier.original_timestamp, earlier.timestamp) > write.original_timestamp

@@ -14,7 +14,7 @@ from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.visibility import live_values, visible_values
+from dynamo_py.causality.visibility import has_restore_raced, live_values, visible_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
 from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
@@ -309,7 +309,8 @@ def fetched(
         # Choose the newest write, or nothing if that write is a delete.
         visible = visible_values(record, now_ms, True) if has_siblings else values
         chosen = (siblings[values.index(visible[0])],) if visible else ()
-        if has_siblings and visible and visible[0].write_id.endswith(CHANGE):
+        is_update = has_siblings and visible and visible[0].write_id.endswith(CHANGE)
+        if is_update or (has_siblings and has_restore_raced(record)):
             check_for_undone_delete(key, record, now_ms)
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)

@@ -9,6 +9,8 @@ from backups import back_up, restoration, restore, survey
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.restore import comparing
 from dynamo_py.backup.restore.restoring import UNORDERED
+from dynamo_py.backup.restore.values import ValueChooser
+from dynamo_py.client.problems import undone_deletes
 from simulated_regions import caught_up, in_regions
 
 in_two_regions = in_regions({"eu": 1, "us": 1}, replicas=1)
@@ -252,3 +254,73 @@ async def test_a_merge_warns_of_unordered_backups_whatever_happens_to_their_expi
     if order == ("new", "old") and change == "newest expires":  # The merge keeps all siblings.
         assert len((await bucket.get("k")).siblings) == 2
     assert (UNORDERED in caplog.text) == ("old" in order)
+
+
+@pytest.mark.parametrize("resolver", ["last_write_wins", "fields"])
+@pytest.mark.parametrize("is_raced", [False, True])
+@in_two_regions
+async def test_readers_backups_and_merges_warn_of_a_restore_that_has_missed_a_write(
+    sim, eu, us, place, resolver, is_raced, caplog
+):
+    await eu.admin.set_bucket("b", resolver=resolver)
+    for number in (1, 2):
+        await eu.bucket("b").put("k", b'{"n":%d}' % number)
+    await back_up(place.child("old"), eu)
+    await caught_up(sim)
+    sim.cut("us")
+    if is_raced:
+        await us.bucket("b").overwrite("k", b'{"n":3}')
+    await trio.sleep(1)
+    await eu.bucket("b").delete("k")
+    await restore(place.child("old"), eu)
+    await heal(sim)
+    if not is_raced:
+        await eu.bucket("b").put("k", b'{"n":4}')  # A later sibling is no race.
+    undone_deletes._logged.clear()
+    for call in (
+        lambda: eu.bucket("b").get("k"),
+        lambda: back_up(place.child("new"), eu),
+        lambda: survey(place.child("old"), eu),
+    ):
+        caplog.clear()
+        await call()
+        assert ("being deleted or restored" in caplog.text) == is_raced
+
+
+@in_two_regions
+async def test_a_loser_stays_hidden_if_the_winner_expires_on_its_way_to_the_node(
+    sim, eu, us, place, monkeypatch
+):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").put("k", b"loser")
+    await trio.sleep(1)
+    await eu.bucket("b").put("k", b"winner", ttl=30)
+    await heal(sim)
+    await back_up(place, eu)
+    await eu.bucket("b").delete("k")
+    monkeypatch.setattr(ValueChooser, "_visible", lambda _, row: row.values)
+    async with restoration(place, eu) as run:
+        await run.survey()
+        await trio.sleep(30)
+        await run.write()
+    assert (await eu.bucket("b").get("k")).values == ()
+
+
+@in_two_regions
+async def test_a_removed_field_stays_removed_through_repeated_backups(sim, eu, us, place):
+    await eu.admin.set_bucket("b", resolver="fields")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b", codec="json", resolver="fields").update("k", lambda _: {"n": 0})
+    for value in (b'{"n":1,"removed":1}', b'{"n":2}'):
+        await trio.sleep(1)
+        await eu.bucket("b").put("k", value)
+    for name in "123":
+        await back_up(place.child(name), eu)
+        assert await survey(place.child(name), eu) == {comparing.KeyStatus.SAME: 1}
+        await eu.bucket("b").delete("k")
+        await restore(place.child(name), eu)
+        await heal(sim)
+        assert (await eu.bucket("b", codec="json").get("k")).one() == {"n": 2}

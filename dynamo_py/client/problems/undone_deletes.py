@@ -5,7 +5,7 @@ from __future__ import annotations
 from dynamo_py.causality import Record, Sibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.resets import merged_resets
-from dynamo_py.causality.visibility import live_values
+from dynamo_py.causality.visibility import has_restore_raced, live_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.runtime.observability.log import get_logger
 
@@ -41,9 +41,11 @@ def warn_of_undone_delete(key: str | bytes, kind: str) -> None:
 
 
 def suspect_kind(record: Record, now_ms: int) -> str:
-    """Return the suspect value's data type, "update" for a plain value, or "" if there is none."""
+    """Return the suspect value's data type, "update" or "restore" for a plain value, or ""."""
     if len(record.siblings) == 1 and type(record.siblings[0]) is Sibling:  # The usual case.
         return ""
+    if has_restore_raced(record):
+        return "restore"
     resets = merged_resets(record.siblings)
     has_tombstone = len(record.siblings) > 1 and any(s.value is None for s in record.siblings)
     if not (has_tombstone or resets.has_suspects):

@@ -38,7 +38,13 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.field_merge import with_explicit_times
 from dynamo_py.causality.late_siblings import has_late_sibling
-from dynamo_py.causality.siblings import EXPIRY_FIELD, ExpiryStamp, is_expire_after, last_expire
+from dynamo_py.causality.siblings import (
+    EXPIRY_FIELD,
+    TYPE_FIELD,
+    ExpiryStamp,
+    is_expire_after,
+    last_expire,
+)
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.cluster.maps.buckets import apply_write_defaults, is_last_write_wins
@@ -145,6 +151,9 @@ class Restorer:
             record = EMPTY if fetched.record is None else decode_record(fetched.record)
             # Only the clock of its coordinator decides whether a strong value has expired.
             now_ms = fetched.now_ms if is_strong(each.key) else own_ms
+            if len(each.values) > 1 and self._has_expired_winner(each, now_ms):
+                outcomes[number] = EXPIRED
+                continue
             values = self._values_in(each.key, record, now_ms)
             # Without `since`, the backup is merged with the current data, and the newer side wins.
             # That needs a saved timestamp that is small enough to be stored in a write id.
@@ -233,6 +242,14 @@ class Restorer:
         known = map(identify, saved.values)
         times = saved.timestamp, last_saved_expire(saved.values)
         return has_late_sibling(held, values, identify, known, times, is_last_write_wins(bucket))
+
+    def _has_expired_winner(self, saved: SavedKey, now_ms: int) -> bool:
+        """Return whether the value that hides its siblings has expired since the client sent it."""
+        # The siblings of an imported key have no timestamps, and so no winner.
+        if _unexpired(saved.values[-1:], now_ms) or saved.timestamp >= ORIGINAL_TIMESTAMP_END:
+            return False
+        bucket = self._coordinator.view.buckets.properties_of_key(saved.key)
+        return is_last_write_wins(bucket) and all(TYPE_FIELD not in v.fields for v in saved.values)
 
     def _values_in(self, key: bytes, held: Record, now_ms: int) -> Sequence[Sibling]:
         """Return the live values of ``held``, or none if a later delete hides them from readers."""
