@@ -123,9 +123,12 @@ def decode_outline(data: bytes) -> Record:
 
     This works like `decode_record`, except that one large value may be replaced by empty bytes.
     """
-    if len(data) < LARGE_VALUE_BYTES or has_fields(data):
+    if len(data) < LARGE_VALUE_BYTES:
         return decode_record(data)
-    return decode_record(without_large(data, start=1))
+    outline = decode_record(without_large(data, start=1))
+    names = {name for s in outline.siblings if type(s) is SiblingWithFields for name, _ in s.fields}
+    # Other fields can be large themselves, or make the value a CRDT, on which visibility depends.
+    return outline if names <= {EXPIRY_FIELD, ORIGIN_FIELD} else decode_record(data)
 
 
 def _decode_with_fields(data: bytes) -> Record:
@@ -141,6 +144,8 @@ def _decode_with_fields(data: bytes) -> Record:
             siblings = tuple(with_fields(s, dict(s.fields)) for s in found.siblings)
             break
     record = Record(found.vector, siblings, found.retired, found.superseded)
+    if siblings and siblings is found.siblings and len(data) >= LARGE_VALUE_BYTES:
+        return record  # All fields are in order, and encoding a large value takes milliseconds.
     if encode_record(record) != data:
         raise ProtocolError("not a record: its named fields are not sorted, or there are none")
     return record

@@ -115,14 +115,14 @@ NO_STAMP = ExpiryStamp(0, is_change=False)
 
 
 class ExpiryOrigin(NamedTuple):
-    """Tells which concurrent `expire` calls apply to an edit that has derived its expiry time."""
+    """Describes how an edit has derived its expiry time, for an `expire` that it has not seen."""
 
     write_id: bytes
     """The last write that has set the expiry time regardless of the old one. Empty for a CRDT."""
-    ttl_after: int = 0
-    """The timestamp after which an `expire` with a TTL applies."""
-    never_after: int = 0
-    """The timestamp after which an `expire` with ``NEVER`` applies."""
+    ttl_set_at: Annotated[int, msgspec.Meta(ge=0)] = 0
+    """The timestamp of the last edit that has set a TTL because of the old expiry time, or 0."""
+    expires_ms: Annotated[int, msgspec.Meta(ge=0)] = NEVER_EXPIRES
+    """The expiry time that this edit has set."""
 
     def encode(self) -> bytes:
         """Return the content of `ORIGIN_FIELD`."""
@@ -195,13 +195,15 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         """The origin of ``expires_ms``. A write that is not an edit is its own origin."""
         return ExpiryOrigin(self.write_id)
 
-    def yields_to(self, stamp: ExpiryStamp, expires_ms: int) -> bool:
-        """Return whether an `expire` with ``stamp`` overrides this sibling's expiry time."""
-        own, origin = self.expiry_stamp, self.expiry_origin
-        after = origin.ttl_after if expires_ms else origin.never_after
-        if last_expire([own]):  # The expiry time now comes from an `expire`, not from the edit.
-            after = min(origin.ttl_after, origin.never_after)
-        return own < stamp and after < stamp.timestamp
+    def expiry_after(self, stamp: ExpiryStamp, expires_ms: int) -> int:
+        """Return the expiry time if an `expire` to ``expires_ms`` takes effect as of ``stamp``.
+
+        A later edit would have restarted any TTL with the bucket's TTL. In a counter, it would only
+        have given a TTL to a permanent value.
+        """
+        origin, is_counter = self.expiry_origin, self.value_fields.get(TYPE_FIELD) == b"counter"
+        is_undone = stamp.timestamp < origin.ttl_set_at and is_counter != bool(expires_ms)
+        return origin.expires_ms if is_undone else expires_ms
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -642,28 +644,33 @@ def _with_latest_expiry(
 
     ``kept`` holds all siblings that remain after the merge.
     """
-    data_type = sibling.value_fields.get(TYPE_FIELD)
-    written_ms = milliseconds(sibling.timestamp)
-
-    def applies(change: Sibling) -> bool:
+    latest = sibling.expiry_stamp, sibling.expires_ms
+    for change in changes:
+        stamp = change.expiry_stamp
         if change.write_id == sibling.write_id:
-            return True
-        if not sibling.yields_to(change.expiry_stamp, change.expires_ms):
-            return False
-        # The expiry time must not have passed when this version was written, because the edit that
-        # wrote the version would be lost.
-        if not change.is_value_at(written_ms) or change.value_fields.get(TYPE_FIELD) != data_type:
-            return False
-        if not data_type:
-            return change.expiry_origin.write_id == sibling.expiry_origin.write_id
-        # A CRDT needs a stamp. Release 0.3 drops it, or copies it next to a new expiry time. Its
-        # nodes would never accept another expiry time for such a write, so replicas would diverge.
-        return sibling.expiry_stamp > NO_STAMP and not _had_expired_beside(sibling, change, kept)
-
-    latest = max((sibling, *filter(applies, changes)), key=_by_expiry_change)
-    if latest is sibling:
+            latest = max(latest, (stamp, change.expires_ms))
+        elif sibling.expiry_stamp < stamp and _are_versions(sibling, change):
+            expires_ms = sibling.expiry_after(stamp, change.expires_ms)
+            # If that time had passed when this version was written, its edit would be lost.
+            is_in_time = not NEVER_EXPIRES < expires_ms <= milliseconds(sibling.timestamp)
+            if is_in_time and not _had_expired_beside(sibling, change, kept):
+                latest = max(latest, (stamp, expires_ms))
+    stamp, expires_ms = latest
+    if (stamp, expires_ms) == (sibling.expiry_stamp, sibling.expires_ms):
         return sibling
-    return with_expiry(sibling, latest.expires_ms, latest.expiry_stamp)
+    return with_expiry(sibling, expires_ms, stamp)
+
+
+def _are_versions(sibling: Sibling, change: Sibling) -> bool:
+    """Return whether the `expire` of ``change`` concerns the value that ``sibling`` has too."""
+    data_type = sibling.value_fields.get(TYPE_FIELD)
+    if not change.expiry_stamp.timestamp or change.value_fields.get(TYPE_FIELD) != data_type:
+        return False
+    if data_type:
+        # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
+        # would never accept another expiry time for such a write, so replicas would not converge.
+        return sibling.expiry_stamp > NO_STAMP
+    return change.expiry_origin.write_id == sibling.expiry_origin.write_id
 
 
 def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:
@@ -732,10 +739,6 @@ def _build_record(
 
 def _by_dot(sibling: Sibling) -> Dot:
     return sibling.dot
-
-
-def _by_expiry_change(sibling: Sibling) -> tuple[ExpiryStamp, int]:
-    return (sibling.expiry_stamp, sibling.expires_ms)
 
 
 def _by_age(sibling: Sibling) -> tuple[int, Dot]:

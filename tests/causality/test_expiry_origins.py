@@ -12,6 +12,7 @@ from dynamo_py.causality import (
     EMPTY,
     HybridClock,
     Minter,
+    decode_outline,
     decode_record,
     encode_record,
     merge_all,
@@ -20,6 +21,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.codec import without_marks
 from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, with_field
+from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.storage.replica.expiry import with_new_expiry
 from dynamo_py.storage.replica.writes import RecordMaker, Write
 
@@ -134,6 +136,56 @@ def test_an_expire_does_not_reach_the_updates_of_a_later_value_even_with_a_clock
     ahead = with_new_expiry(start, timestamp_at(2 * key.now_ms), 3 * key.now_ms, key.now_ms)
     updated = key.after(key.after(ahead, call), "keep")
     assert updated.merge(ahead) == updated
+
+
+@pytest.mark.parametrize(
+    ("data_type", "start", "calls"),
+    [
+        ("", "ttl", ("never", "expire", "renew")),
+        ("set", "ttl", ("never", "expire", "renew")),
+        ("counter", "permanent", ("expire", "never", "first ttl")),
+    ],
+)
+def test_a_cancelled_expire_does_not_apply_in_any_order_of_merges(data_type, start, calls):
+    key = Key(data_type)
+    before = key.after(EMPTY, start)
+    cancelled = key.after(before, calls[0])
+    latest = key.after(cancelled, calls[1])
+    edited = key.after(before, calls[2])
+    for order in itertools.permutations((cancelled, latest)):
+        assert expiry_of(merge_all((edited, *order))) == key.model_ms
+    # The last `expire` may also arrive only as part of another edit.
+    expected_ms, other = key.model_ms, key.after(latest, calls[2])
+    for order in itertools.permutations((cancelled, other)):
+        times_ms = {each.expires_ms for each in merge_all((edited, *order)).siblings}
+        assert times_ms <= {expected_ms, expiry_of(other)}
+
+
+def test_a_coordinator_that_lacks_the_value_passes_on_no_origin():
+    key = Key("")
+    behind = key.after(EMPTY, "permanent")
+    stale = key.after(behind, "expire")
+    read = key.after(stale, "permanent")
+    write = Write(read.context(), b"v", key.random.randbytes(16), False, 0, expiry_seen=0)
+    updated = key.maker.after(0, b"k", encode_record(behind), write, None).record
+    assert expiry_of(updated.merge(stale)) == 0
+
+
+def test_an_expire_does_not_revive_an_expired_sibling_with_the_same_origin():
+    key = Key("")
+    start = key.after(EMPTY, "ttl")
+    both = key.after(start, "renew").merge(key.after(start, "renew"))
+    key.now_ms = min(each.expires_ms for each in both.siblings)
+    assert len(key.after(both, "never").merge(both).values(key.now_ms)) == 1
+
+
+def test_the_outline_of_a_large_updated_value_omits_the_value():
+    key = Key("")
+    updated = key.after(key.after(EMPTY, "ttl"), "keep")
+    large = replace(updated.siblings[0], value=bytes(LARGE_VALUE_BYTES))
+    encoded = encode_record(replace(updated, siblings=(large,)))
+    assert decode_record(encoded).siblings == (large,)
+    assert decode_outline(encoded).siblings == (replace(large, value=b""),)
 
 
 def test_an_expire_that_has_passed_does_not_remove_a_later_update():

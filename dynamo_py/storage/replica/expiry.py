@@ -19,7 +19,6 @@ from dynamo_py.causality.siblings import (
     ORIGIN_FIELD,
     ExpiryOrigin,
     ExpiryStamp,
-    last_expire,
     with_dormant_stamp,
     with_expiry,
     with_field,
@@ -50,10 +49,8 @@ def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) 
     stamp = ExpiryStamp(timestamp, is_change=True)
     alive = {each.write_id for each in live_values(held, now_ms)}
     siblings = tuple(
-        with_expiry(each, expires_ms, stamp)
-        if each.write_id in alive
-        # `check_expiry_change` has already ordered the change after all plain values.
-        and (each.yields_to(stamp, expires_ms) if data_type_of(each) else each.expiry_stamp < stamp)
+        with_expiry(each, each.expiry_after(stamp, expires_ms), stamp)
+        if each.write_id in alive and each.expiry_stamp < stamp
         else each
         for each in held.siblings
     )
@@ -168,48 +165,32 @@ def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
 
 
 def with_origin(new: Sibling, held: Record, now_ms: int, *, has_default_ttl: bool) -> Sibling:
-    """Return the edit ``new`` with the `ExpiryOrigin` that lets an unseen `expire` apply to it.
+    """Return the edit ``new`` with the stamp and the `ExpiryOrigin` of the value that it replaces.
 
-    Such an `expire` applies if it is later than the edit, or would have outlasted the edit:
-
-        the edit                                an earlier TTL  an earlier NEVER
-        keeps the expiry time                   applies         applies
-        restarts the bucket's TTL                               applies
-        gives a permanent counter a TTL         applies
-        sets any other expiry time
-
-    A CRDT must already have its stamp from `with_inherited_stamp`.
+    An `expire` that the edit has not seen can then still apply to it. An edit inherits them if it
+    keeps the expiry time, restarts the bucket's TTL, or gives a permanent counter a TTL. ``held``
+    must include everything that the edit's client has read. For a CRDT, call this function after
+    `with_inherited_stamp`.
     """
     data_type = data_type_of(new)
     # A plain value may have expired since the update has read it.
-    values = held.values(now_ms if data_type else 0)
-    if kept := [each for each in values if each.expires_ms == new.expires_ms]:
-        return _with_origin_of(max(kept, key=_by_stamp), new)
+    values = [s for s in held.values(now_ms if data_type else 0) if data_type_of(s) == data_type]
+    kept = [each for each in values if each.expires_ms == new.expires_ms]
     is_first_ttl = data_type == "counter" and not any(each.expires_ms for each in values)
-    if not values or not (is_first_ttl or has_default_ttl) or not new.expires_ms:
+    if not (kept or (values and new.expires_ms and (is_first_ttl or has_default_ttl))):
         return new
-    latest = max(values, key=_by_stamp)
-    stamp, origin = latest.expiry_stamp, latest.expiry_origin
-    seen = max(stamp.timestamp, min(origin.ttl_after, origin.never_after))
-    if data_type:
-        # The stamp must stay below every `expire` that may apply, because stamps only increase.
-        stamp = max(_stamp_to_inherit(each) for each in held.siblings if each.value is not None)
-        seen = stamp.timestamp + stamp.is_change
-        new = with_expiry(new, new.expires_ms, ExpiryStamp(seen, is_change=False))
-    now = max(seen, new.timestamp)
-    after = (seen, now) if is_first_ttl else (now, seen)
-    origin = ExpiryOrigin(b"" if data_type else origin.write_id, *after)
-    return with_field(new, ORIGIN_FIELD, origin.encode())
-
-
-def _with_origin_of(source: Sibling, new: Sibling) -> Sibling:
-    """Return ``new``, which keeps the expiry time of ``source``, with its origin and its stamp."""
+    source = max(kept or values, key=_stamp_to_inherit if data_type else _by_stamp)
+    stamp = _stamp_to_inherit(source) if data_type else source.expiry_stamp
+    if stamp.timestamp:
+        new = with_expiry(new, new.expires_ms, stamp)
     origin = source.expiry_origin
-    if data_type_of(new):  # It has inherited the stamp, and needs no origin without an exception.
-        has_exception = origin.ttl_after != origin.never_after and not new.expiry_stamp.is_change
-        return with_field(new, ORIGIN_FIELD, origin.encode()) if has_exception else new
-    if last_expire([source.expiry_stamp]):
-        new = with_expiry(new, new.expires_ms, source.expiry_stamp)
+    if not kept:
+        origin = ExpiryOrigin(origin.write_id, new.timestamp, new.expires_ms)
+    if data_type:
+        # All versions of a CRDT belong together, so it needs an origin only for `ttl_set_at`.
+        if kept and origin.ttl_set_at <= stamp.timestamp:
+            return new
+        origin = origin._replace(write_id=b"")
     return with_field(new, ORIGIN_FIELD, origin.encode())
 
 
