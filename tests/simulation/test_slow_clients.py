@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 import trio
 
-from dynamo_py import DeadlineExceeded, SomeFailed
+from dynamo_py import DeadlineExceeded, DynamoError, SomeFailed
 from dynamo_py.net.links import link
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.simulation import USER
@@ -279,5 +279,34 @@ def test_failing_bulk_writes_do_not_delay_a_small_one():
             await trio.sleep(0.2)
             with within(5):
                 await sim.store.bucket("one").overwrite_many({"a": b"1", "b": b"2"})
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("call", ["put", "get"])
+def test_calls_succeed_during_and_after_a_spike_of_three_times_the_bandwidth(call):
+    async def main(sim):
+        bucket, value, outcomes = sim.store.bucket("b"), bytes(5_000), {}
+        await bucket.put("k", value)
+        throttle(sim, 25_000)  # Five calls a second.
+
+        async def make(key):
+            try:
+                await (bucket.put(key, value) if call == "put" else bucket.get("k"))
+                outcomes[key] = "ok"
+            except DynamoError as error:
+                outcomes[key] = error.outcome
+
+        async with trio.open_nursery() as nursery:
+            for number in range(310):
+                nursery.start_soon(make, str(number))
+                await trio.sleep(1 / 15 if number < 300 else 1)
+        in_order = [outcomes[str(number)] for number in range(310)]
+        assert in_order[200:300].count("ok") >= 15
+        assert in_order[305:] == ["ok"] * 5
+        sim.overlaps.end_all()
+        unsent = [key for key, outcome in outcomes.items() if outcome == "not_applied"]
+        assert len(unsent) > 50
+        assert not any((await bucket.get_many(unsent)).values())
 
     Simulation(nodes=3, partitions=4).run(main)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, TypeVar
 
+from dynamo_py.client.transport.retries import PROBE
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Handshake, Incoming
 from dynamo_py.net.links.link import LinkCore, LinkOwner
@@ -208,7 +209,12 @@ class AsyncioLinks(OutgoingLinks[_Link]):
         arguments.
         """
         super().__init__(
-            LinkOwner(environment.clock.monotonic, probe=GetRing(), on_stale_ring=on_stale_ring),
+            LinkOwner(
+                environment.clock.monotonic,
+                probe=GetRing(),
+                batch_probe=PROBE,
+                on_stale_ring=on_stale_ring,
+            ),
             environment.random,
             look_up,
             on_made=lambda address: None,

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import pytest
 
-from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
+from dynamo_py.client.transport.retries import PROBE
+from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, Overloaded
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.link import IDLE_S, LinkCore, LinkOwner
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.client.values import Fetched, Put, Quorum
-from dynamo_py.wire.codec import encode_body
+from dynamo_py.wire.client.values import Fetched, Put, Quorum, repeated
+from dynamo_py.wire.codec import decode_body, encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import NUMBERS, Done, Traced
@@ -43,7 +45,7 @@ class Path:
     def __init__(self, round_trip_s=0.0):
         self._round_trip_s = round_trip_s
         self.now, self.asked, self.replies, self.silences = 1.0, [], [], []
-        self.client = self._end(probe=GetRing(), on_silent=self.silences.append)
+        self.client = self._end(probe=GetRing(), batch_probe=PROBE, on_silent=self.silences.append)
         self.node = self._end(handle=lambda link, frames: self.asked.extend(frames))
 
     def _end(self, **options):
@@ -169,3 +171,27 @@ def test_a_slow_probe_is_not_repeated_and_does_not_end_later_checks(probe_s):
     path.ask(ADD, until_s=path.now + 5)
     path.run(0.1)
     assert [frame.number for frame in path.asked[2:]] == [NUMBERS[GetRing]]
+
+
+def test_a_backed_up_link_sends_writes_in_order_with_their_age_or_not_at_all():
+    path, replies, arrived = Path(), {}, []
+    for tick in range(200):
+        for number in range(3 * tick, min(3 * tick + 3, 300)):
+            put = repeated(
+                Put(b"b\0%d" % number, bytes(1000), b"", bytes(16), 0, Quorum(), 0), 1, 0
+            )
+            on_reply = partial(replies.__setitem__, number)
+            until_s = path.now + (2, 5)[number % 2]
+            path.client.request(put, wait_s=2, on_reply=on_reply, until_s=until_s)
+        path.run(0.1)
+        while path.asked:
+            frame = path.asked.pop(0)
+            path.node.reply(frame, Done())
+            if isinstance(put := decode_body(frame.number, frame.body), Put):
+                number = int(put.key[2:])
+                arrived.append(number)
+                assert put.age_ms + frame.delay_ms >= 0.8 * 100 * (tick - number // 3 - 1)
+    unsent = {number for number, reply in replies.items() if isinstance(reply, Overloaded)}
+    assert len(replies) == 300
+    assert len(unsent) > 100
+    assert arrived == sorted(set(arrived) - unsent)
