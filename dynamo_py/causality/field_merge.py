@@ -110,11 +110,14 @@ def merged_by_field(
     for sibling in values:
         if (members := split(sibling.value or b"")) is None:
             return tuple(values)
-        version = members, times_of(sibling, map(field_id, members))
-        if valid_times_in(sibling):
-            timed.append(version)
+        times = times_of(sibling, map(field_id, members))
+        # A backup gives a sibling without times one time for all fields. See `with_own_times`.
+        is_restored = sibling.original_timestamp != sibling.timestamp
+        has_one_time = is_restored and {times.absent, *times.by_id.values()} == {times.latest}
+        if valid_times_in(sibling) and not has_one_time:
+            timed.append((members, times))
         else:
-            untimed.append(version)
+            untimed.append((members, times))
     # A sibling without field times has changed all fields, so only the last of them counts.
     # Restored siblings share one timestamp, and the stable sort then keeps their order.
     last_untimed = sorted(untimed, key=lambda each: each[1].latest)[-1:]
@@ -174,24 +177,14 @@ def with_explicit_times(values: Sequence[Sibling]) -> Sequence[Sibling]:
     """
     if len(values) < 2 or not any(map(valid_times_in, values)):
         return values
-    # Of the siblings without times that were restored together, only the last counts in a merge.
-    last_at = {each.original_timestamp: each for each in values if not valid_times_in(each)}
-    return [
-        with_own_times(each, is_beaten=last_at.get(each.original_timestamp) is not each)
-        for each in values
-    ]
+    return list(map(with_own_times, values))
 
 
-def with_own_times(sibling: Sibling, *, is_beaten: bool = False) -> Sibling:
-    """Return ``sibling`` with the field times that its timestamp implies, unless it is a CRDT.
-
-    With ``is_beaten``, a sibling without times is dated just before its timestamp.
-    """
+def with_own_times(sibling: Sibling) -> Sibling:
+    """Return ``sibling`` with the field times that its timestamp implies, unless it is a CRDT."""
     if data_type_of(sibling):
         return sibling
     timestamp, value = sibling.original_timestamp, sibling.value or b""
-    if is_beaten and not valid_times_in(sibling):
-        timestamp = max(0, timestamp - 1)
     content = valid_times_in(sibling) or encode_times(all_changed_at(timestamp), value, ())
     fields = dict(sibling.fields) if type(sibling) is SiblingWithFields else {}
     return with_fields(sibling, fields | {TIMES_FIELD: dated(content, timestamp)})

@@ -23,6 +23,7 @@ from functools import reduce
 
 from msgspec.structs import replace
 
+from dynamo_py.causality.attempts import timestamp_of
 from dynamo_py.causality.data_types import (
     TypeState,
     data_type_of,
@@ -86,16 +87,21 @@ def oldest_first(record: Record, now_ms: int) -> tuple[Sibling, ...]:
 def has_restore_raced(record: Record) -> bool:
     """Return whether rule 6 may err, because a restore has missed an earlier plain value.
 
-    The rule cannot take a write into account that has been superseded, such as a delete in between.
+    The rule orders the two correctly, unless there is a third write, such as a superseded delete.
     """
     if len(record.siblings) < 2:
         return False
     plain = [each for each in record.siblings if each.value is not None and not data_type_of(each)]
+    # Siblings that were restored together count as one write.
+    has_third = len({each.original_timestamp for each in record.siblings}) > 2
+    superseded_at = timestamp_of(record.superseded[-1]) if record.superseded else 0
     return any(
-        other.timestamp < each.timestamp and other.original_timestamp != each.original_timestamp
-        for each in plain
-        if each.original_timestamp != each.timestamp
-        for other in plain
+        has_third or missed.original_timestamp < max(superseded_at, missed.timestamp)
+        for restored in plain
+        if restored.original_timestamp != restored.timestamp
+        for missed in plain
+        if missed.timestamp < restored.timestamp
+        and missed.original_timestamp != restored.original_timestamp
     )
 
 

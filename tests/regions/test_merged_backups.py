@@ -9,7 +9,6 @@ from backups import back_up, restoration, restore, survey
 from dynamo_py.backup.format import Scope
 from dynamo_py.backup.restore import comparing
 from dynamo_py.backup.restore.restoring import UNORDERED
-from dynamo_py.backup.restore.values import ValueChooser
 from dynamo_py.client.problems import undone_deletes
 from simulated_regions import caught_up, in_regions
 
@@ -257,10 +256,10 @@ async def test_a_merge_warns_of_unordered_backups_whatever_happens_to_their_expi
 
 
 @pytest.mark.parametrize("resolver", ["last_write_wins", "fields"])
-@pytest.mark.parametrize("is_raced", [False, True])
+@pytest.mark.parametrize("race", ["none", "put", "put and delete"])
 @in_two_regions
-async def test_readers_backups_and_merges_warn_of_a_restore_that_has_missed_a_write(
-    sim, eu, us, place, resolver, is_raced, caplog
+async def test_readers_backups_and_merges_warn_of_a_restore_that_has_raced_with_two_writes(
+    sim, eu, us, place, resolver, race, caplog
 ):
     await eu.admin.set_bucket("b", resolver=resolver)
     for number in (1, 2):
@@ -268,29 +267,31 @@ async def test_readers_backups_and_merges_warn_of_a_restore_that_has_missed_a_wr
     await back_up(place.child("old"), eu)
     await caught_up(sim)
     sim.cut("us")
-    if is_raced:
+    await eu.bucket("b").delete("k")
+    await trio.sleep(1)
+    if race != "none":
         await us.bucket("b").overwrite("k", b'{"n":3}')
     await trio.sleep(1)
-    await eu.bucket("b").delete("k")
+    if race == "put and delete":
+        await eu.bucket("b").put("k", b"{}")
+        await eu.bucket("b").delete("k")
     await restore(place.child("old"), eu)
     await heal(sim)
-    if not is_raced:
+    if race == "none":
         await eu.bucket("b").put("k", b'{"n":4}')  # A later sibling is no race.
-    undone_deletes._logged.clear()
     for call in (
         lambda: eu.bucket("b").get("k"),
         lambda: back_up(place.child("new"), eu),
         lambda: survey(place.child("old"), eu),
     ):
         caplog.clear()
+        undone_deletes._logged.clear()
         await call()
-        assert ("being deleted or restored" in caplog.text) == is_raced
+        assert ("being deleted or restored" in caplog.text) == (race == "put and delete")
 
 
 @in_two_regions
-async def test_a_loser_stays_hidden_if_the_winner_expires_on_its_way_to_the_node(
-    sim, eu, us, place, monkeypatch
-):
+async def test_a_loser_stays_hidden_if_the_winner_expires_during_a_restore(sim, eu, us, place):
     await eu.admin.set_bucket("b", resolver="last_write_wins")
     await caught_up(sim)
     sim.cut("us")
@@ -300,7 +301,6 @@ async def test_a_loser_stays_hidden_if_the_winner_expires_on_its_way_to_the_node
     await heal(sim)
     await back_up(place, eu)
     await eu.bucket("b").delete("k")
-    monkeypatch.setattr(ValueChooser, "_visible", lambda _, row: row.values)
     async with restoration(place, eu) as run:
         await run.survey()
         await trio.sleep(30)
