@@ -171,6 +171,24 @@ def test_a_coordinator_that_lacks_the_value_passes_on_no_origin():
     assert expiry_of(updated.merge(stale)) == 0
 
 
+def test_a_coordinator_that_lacks_the_last_expire_passes_on_no_origin():
+    key = Key("")
+    behind = key.after(EMPTY, "permanent")
+    stale = key.after(behind, "expire")
+    seen = key.after(stale, "never").expiry_timestamp()
+    write = Write(behind.context(), b"v", key.random.randbytes(16), False, 0, expiry_seen=seen)
+    updated = key.maker.after(0, b"k", encode_record(behind), write, None).record
+    assert expiry_of(updated.merge(stale)) == 0
+
+
+def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():
+    key = Key("")
+    start = key.after(EMPTY, "permanent")
+    stale = key.after(start, "expire")
+    merged = key.after(start.merge(key.after(EMPTY, "permanent")), "keep")
+    assert expiry_of(merged.merge(stale)) == 0
+
+
 def test_an_expire_does_not_revive_an_expired_sibling_with_the_same_origin():
     key = Key("")
     start = key.after(EMPTY, "ttl")

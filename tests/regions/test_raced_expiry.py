@@ -56,3 +56,23 @@ def test_an_expire_and_an_edit_in_two_regions_give_the_result_of_an_order():
                 assert set(thousands[2:]) <= set(thousands[:2]), case
 
     Simulation(regions={"eu": 3, "us": 3}, partitions=4).run(main)
+
+
+def test_an_update_beside_an_expired_sibling_does_not_undo_never():
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", ttl=1000)
+        await caught_up(sim)
+        async with sim.client("x", region="eu") as eu, sim.client("y", region="us") as us:
+            await eu.bucket("b").put("k", b"expired", ttl=1)
+            await trio.sleep(2)
+            await eu.bucket("b").put("k", b"alive")
+            await caught_up(sim)
+            sim.cut("us")
+            await eu.bucket("b").expire("k", NEVER)
+            await us.bucket("b").update("k", lambda _: b"updated")
+            sim.heal()
+            await caught_up(sim)
+            assert (await us.bucket("b").get("k")).values == (b"updated",)
+            assert await us.bucket("b").ttl("k") is None
+
+    Simulation(regions={"eu": 1, "us": 1}, replicas=1, partitions=4).run(main)

@@ -19,7 +19,6 @@ import mmh3
 import msgspec
 
 from dynamo_py.causality.data_types import DATA_TYPES
-from dynamo_py.causality.siblings import IF_NOT_EXPIRED
 from dynamo_py.cluster.maps.index_history import (
     IndexHistory,
     entry_with,
@@ -377,8 +376,8 @@ def _with_codec_for(
 
 
 def is_edit(put: Put) -> bool:
-    """Return whether ``put`` changes a CRDT, or is an update that restarts its value's TTL."""
-    return put.data_type in DATA_TYPES or put.expiry_seen == IF_NOT_EXPIRED
+    """Return whether ``put`` changes a CRDT, or is an update of an existing value."""
+    return put.data_type in DATA_TYPES or put.expiry_seen is not None
 
 
 def apply_put_defaults(properties: BucketProperties, put: Put) -> Put:

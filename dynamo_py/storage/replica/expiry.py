@@ -173,8 +173,10 @@ def with_origin(new: Sibling, held: Record, now_ms: int, *, has_default_ttl: boo
     `with_inherited_stamp`.
     """
     data_type = data_type_of(new)
-    # A plain value may have expired since the update has read it.
-    values = [s for s in held.values(now_ms if data_type else 0) if data_type_of(s) == data_type]
+    values = [each for each in held.values(now_ms) if data_type_of(each) == data_type]
+    # An `expire` of one value says nothing about a merge with an unrelated value.
+    if not data_type and len(values) > 1 and len({s.expiry_origin.write_id for s in values}) > 1:
+        return new
     kept = [each for each in values if each.expires_ms == new.expires_ms]
     is_first_ttl = data_type == "counter" and not any(each.expires_ms for each in values)
     if not (kept or (values and new.expires_ms and (is_first_ttl or has_default_ttl))):

@@ -437,9 +437,7 @@ class RecordMaker:
                 # sibling that has kept them alive.
                 if TIMES_FIELD in each.fields:
                     record = with_overlap_at(record, milliseconds(timestamp))
-            # A replica that lacks a write which the client has read may hold an outdated origin.
-            if each.is_edit and held.vector.descends(context.vector):
-                sibling = self._with_origin(sibling, held, each)
+            sibling = self._with_origin(sibling, held, context, each)
             if resets is not None and (each.value is None or TYPE_FIELD in each.fields):
                 sibling = with_field(sibling, RESETS_FIELD, encode_resets(resets))
             record = record.update(context, sibling)
@@ -449,9 +447,15 @@ class RecordMaker:
         assert first is not None, "there is one write"
         return record, first
 
-    def _with_origin(self, new: Sibling, held: Record, write: Write) -> Sibling:
-        """Return the sibling of an edit with the origin of its expiry time."""
-        if not self.stores_marks:
+    def _with_origin(self, new: Sibling, held: Record, seen: Context, write: Write) -> Sibling:
+        """Return ``new`` with the origin of its expiry time, if ``write`` is an edit."""
+        if not (self.stores_marks and write.is_edit):
+            return new
+        # A replica that lacks a write or an `expire` which the client has read is outdated.
+        expire_seen = 0 if write.expiry_seen == IF_NOT_EXPIRED else write.expiry_seen
+        if not held.vector.descends(seen.vector) or (
+            expire_seen and expire_seen > held.expiry_timestamp()
+        ):
             return new
         self._before_fields()
         return with_origin(new, held, self._wall_ms(), has_default_ttl=write.has_default_ttl)
@@ -492,8 +496,8 @@ class RecordMaker:
         dot = self.minter.mint(short, held.vector)
         timestamp = self._clock.next_after(seen.timestamp)
         sibling = Sibling(dot, write.value, timestamp, write_id, False, write.expires_ms)
-        if write.expiry_seen is not None and write.is_edit:
-            sibling = self._with_origin(sibling, held, write)
+        if write.expiry_seen is not None:
+            sibling = self._with_origin(sibling, held, seen, write)
         record = held.overwritten(sibling, seen.seen)
         if self.is_alone:
             record = self._trimmed(record)
