@@ -284,7 +284,7 @@ def test_failing_bulk_writes_do_not_delay_a_small_one():
 
 
 @pytest.mark.parametrize("call", ["put", "get"])
-def test_calls_succeed_during_and_after_a_spike_of_three_times_the_bandwidth(call):
+def test_a_store_recovers_after_a_spike_of_three_times_the_bandwidth(call):
     async def main(sim):
         bucket, value, outcomes = sim.store.bucket("b"), bytes(5_000), {}
         await bucket.put("k", value)
@@ -298,12 +298,10 @@ def test_calls_succeed_during_and_after_a_spike_of_three_times_the_bandwidth(cal
                 outcomes[key] = error.outcome
 
         async with trio.open_nursery() as nursery:
-            for number in range(310):
+            for number in range(635):
                 nursery.start_soon(make, str(number))
-                await trio.sleep(1 / 15 if number < 300 else 1)
-        in_order = [outcomes[str(number)] for number in range(310)]
-        assert in_order[200:300].count("ok") >= 15
-        assert in_order[305:] == ["ok"] * 5
+                await trio.sleep(1 / 15 if number < 600 else 1)
+        assert [outcomes[str(number)] for number in range(630, 635)] == ["ok"] * 5
         sim.overlaps.end_all()
         unsent = [key for key, outcome in outcomes.items() if outcome == "not_applied"]
         assert len(unsent) > 50

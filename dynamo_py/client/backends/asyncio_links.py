@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, TypeVar
 
-from dynamo_py.client.transport.retries import PROBE
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Handshake, Incoming
 from dynamo_py.net.links.link import LinkCore, LinkOwner
@@ -212,7 +211,7 @@ class AsyncioLinks(OutgoingLinks[_Link]):
             LinkOwner(
                 environment.clock.monotonic,
                 probe=GetRing(),
-                batch_probe=PROBE,
+                may_drain=True,
                 on_stale_ring=on_stale_ring,
             ),
             environment.random,

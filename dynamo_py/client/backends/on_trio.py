@@ -13,7 +13,6 @@ from dynamo_py.client.backends.trio_waits import TrioTasks, is_cancelled
 from dynamo_py.client.routing.node_stats import NodeStats
 from dynamo_py.client.routing.requests import opened_before_fork
 from dynamo_py.client.transport.interfaces import ClientLinks
-from dynamo_py.client.transport.retries import PROBE
 from dynamo_py.client.transport.session import REFRESH_DOWN_S, REFRESH_S, ClientSession
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.link import LinkOwner, OnReply
@@ -58,7 +57,7 @@ class TrioRuntime(TrioTasks):
             environment = replace(environment, transport=transport)
         # The owner has no handler, because nodes send no requests to clients.
         owner = LinkOwner(
-            self.monotonic, probe=GetRing(), batch_probe=PROBE, on_stale_ring=self.on_stale_ring
+            self.monotonic, probe=GetRing(), may_drain=True, on_stale_ring=self.on_stale_ring
         )
         # `Links` also serves nodes. A client does not need its last three callbacks.
         links = Links(

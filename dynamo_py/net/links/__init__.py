@@ -5,5 +5,4 @@ dialing, destination, on_demand   the rules for dialing, reconnecting and closin
 outgoing_links, links, bulk_link  apply those rules; a second link for background records
 listener, incoming_links          accept links
 latencies, transit_delay, intake  detect slow nodes and delayed frames
-batches                           limits the requests on a client's backed-up link
 """

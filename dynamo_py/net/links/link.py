@@ -43,10 +43,9 @@ the id 0, which the other side sends while a request arrives slowly. See `due_s`
 A NAT may have forgotten an idle connection. A request that cannot be repeated therefore waits
 unsent until such a link has answered a probe, if its timeout allows that.
 
-Sent bytes cannot be recalled, so a spike on a slow link would delay requests long after its end. A
-client's link is *backed up* if its replies keep arriving, but late. New requests then wait unsent,
-and leave in order, in batches. A probe precedes each batch, and its delay sizes the next
-(`dynamo_py.net.links.batches`). This ends when a batch has room to spare.
+After a spike, a slow link can be full of requests that have timed out, and retries keep it full. If
+a client's link has delivered only late replies for `BACKED_UP_S`, it therefore *drains*: all new
+requests wait unsent until a probe has passed through the backlog.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
@@ -77,7 +76,6 @@ from dynamo_py.errors import (
     without_frames,
 )
 from dynamo_py.net import admission
-from dynamo_py.net.links.batches import BATCH_S, Batches
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.transit_delay import SHORT_MS, moment_ms
 from dynamo_py.runtime.callbacks import ignore
@@ -143,8 +141,8 @@ IDLE_S = 5.0
 """A link counts as idle if it has answered no request that was sent within this time."""
 HELD_ROUND_TRIPS_MIN = 3
 """A request waits for a probe only if it has time for this many round trips, including a spare."""
-BACKED_UP_SHARE, BACKED_UP_S_MIN = 0.3, 0.25
-"""A link is backed up if it delays requests by this share of their wait, and by this minimum."""
+BACKED_UP_S = 1.0
+"""How long a link may deliver only late replies before it drains."""
 TOO_LATE = "the request arrived too late"
 """The error message for a request whose timeout expired before the receiver could read it."""
 
@@ -263,8 +261,8 @@ class LinkOwner(NamedTuple):
     Without this, an overloaded node would answer every request too late."""
     probe: Message | None = None
     """A cheap request that every node answers. If None, `sweep` never closes a silent link."""
-    batch_probe: Message | None = None
-    """A probe with a tiny reply, for a backed-up link. If None, no link counts as backed up."""
+    may_drain: bool = False
+    """Whether a link that delivers only late replies holds new requests. It needs ``probe``."""
     on_silent: Callable[[Any], None] = ignore
     """Called with a link that stays silent after a probe. Other links may be dead too."""
     on_stale_ring: Callable[[], None] = ignore
@@ -297,6 +295,10 @@ class LinkCore:
     """The delay of the last delayed request in the most recent read."""
     _progress_s = -math.inf
     """The time of the last progress."""
+    _is_draining = False
+    """Whether all new requests wait for the pending probe."""
+    _late_since_s = math.inf
+    """The time of the first late reply since the last timely one."""
     _receipt_due_s = math.inf
     _excess_bytes = 0
     """The size by which the latest large reply exceeds `FRAME_BYTES_MAX`. The send queue may exceed
@@ -323,19 +325,12 @@ class LinkCore:
         """The lag that the other side has reported in its last reply."""
         self._pending: dict[int, tuple[float, float, float, OnReply]] = {}
         """The send time, ``wait_s``, ``until_s`` and callback of each pending request, by id."""
-        self._held: dict[int, tuple[Message, float, float, OnReply]] = {}
-        """The message, call time, ``wait_s`` and callback of each pending request that waits unsent
-        for a probe's reply, by request id."""
-        self._batches: Batches | None = None
-        """None unless the link is backed up."""
+        self._held: dict[int, Message] = {}
+        """The pending requests that wait unsent for a probe's reply, by request id."""
         self._round_trip_s = incoming.round_trip_s
-        """The shortest time that the handshake or a probe has taken. `Batches` measures it anew."""
+        """The shortest time that the handshake or a probe has taken."""
         self._answered_s = owner.monotonic()
         """The send time of the request that was answered last."""
-        self._answered_before_s = self._answered_s
-        """The value of `_answered_s` at the last sweep."""
-        self._has_late_reply = False
-        """Whether a request that had timed out was answered since the last sweep."""
         self._next_id = 1
         self._outbound: list[bytes | memoryview] = []
         self._outbound_bytes = 0
@@ -379,20 +374,18 @@ class LinkCore:
         message is too large, or if the other side runs a release that does not know the message.
         """
         now_s = self._monotonic()
-        is_held = False
-        if self._batches is not None:
-            is_held = message is not self._owner.batch_probe
-        elif now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
+        is_held = self._is_draining
+        if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
             self.probe()  # Even if the request cannot wait, the probe measures the round trip.
             has_time = max(wait_s, until_s - now_s) >= HELD_ROUND_TRIPS_MIN * self._round_trip_s
-            is_held = self.is_probing and has_time
+            is_held |= self.is_probing and has_time
         if self._lost is not None or self._is_full:
             on_reply(self._refusal())
             return
         request_id = self._next_id
         self._next_id = request_id % _FIELD_MAX + 1  # Skip 0, which marks a one-way message.
         if is_held:
-            self._held[request_id] = message, now_s, wait_s, on_reply
+            self._held[request_id] = message
             on_reply = partial(self._on_held_reply, request_id, on_reply)
             self._pending[request_id] = (now_s, wait_s, until_s, on_reply)
             return
@@ -424,12 +417,7 @@ class LinkCore:
     def _on_held_reply(
         self, request_id: int, on_reply: OnReply, reply: Message | DynamoError
     ) -> None:
-        self._held.pop(request_id, None)
-        is_moving = self._monotonic() < self._progress_s + STALL_S_MIN
-        if isinstance(reply, DeadlineExceeded) and self._batches and is_moving:
-            # The node is not at fault. Avoiding it would only move the spike to another link.
-            reply = admission.busy(f"the link to {self.connection.remote} is too slow for the load")
-        if isinstance(reply, DynamoError):
+        if self._held.pop(request_id, None) and isinstance(reply, DynamoError):
             reply = with_final_outcome(reply, is_write=False)  # It has never been sent.
         on_reply(reply)
 
@@ -636,16 +624,6 @@ class LinkCore:
 
         Return the time at which to call this method again, or None if no request is pending.
         """
-        has_replied = self._has_late_reply or self._answered_s != self._answered_before_s
-        self._has_late_reply, self._answered_before_s = False, self._answered_s
-        if self._batches is not None:
-            if has_replied:  # Even a late reply shows that the backlog moves.
-                self._progress_s = now
-                self._batches.note_reply(now)
-            self._send_batch(self._batches, now)
-        elif has_replied and self._is_backed_up():
-            self._batches = Batches(len(self._pending) - len(self._held), self._round_trip_s, now)
-            self.probe()
         overdue = [
             request_id
             for request_id, (sent_s, wait_s, until_s, _) in self._pending.items()
@@ -671,35 +649,7 @@ class LinkCore:
         next_s = min(due_times, default=None)
         if next_s is None or self._owner.probe is None:
             return next_s
-        return min(next_s, now + (SILENCE_STEP_S if self._batches is None else BATCH_S))
-
-    def _is_backed_up(self) -> bool:
-        """Return whether both the last reply and a later request with a deadline have waited long.
-
-        The last reply came after the last sweep. Behind one large transfer, there would be none.
-        """
-        probe, due_s = self._owner.batch_probe, self._swept_s - self._round_trip_s
-        if probe is None or self._answered_s > due_s - BACKED_UP_S_MIN:
-            return False
-        return self.level >= DECLARED[type(probe)].since and any(
-            self._answered_s <= sent_s <= due_s - max(BACKED_UP_S_MIN, BACKED_UP_SHARE * wait_s)
-            for sent_s, wait_s, until_s, _ in self._pending.values()
-            if until_s < math.inf
-        )
-
-    def _send_batch(self, batches: Batches, now: float) -> None:
-        """Send a probe and the next held requests, unless the last probe is pending or recent."""
-        if self.is_probing or (self._held and now < batches.sent_s + BATCH_S):
-            return
-        batches.sent_s, size = now, batches.size
-        if len(self._held) < size:
-            self._batches, self._round_trip_s = None, batches.round_trip_s
-            self._release(size, self._round_trip_s)
-        else:
-            self.probe()
-            self._batches = None  # Otherwise `request` would hold the batch again.
-            batches.note_batch(self._release(size, batches.latency_s))
-            self._batches = batches
+        return min(next_s, now + SILENCE_STEP_S)
 
     def due_s(self, sent_s: float, wait_s: float, until_s: float) -> float:
         """Return the time at which a request times out, unless the link makes further progress."""
@@ -752,13 +702,15 @@ class LinkCore:
         if self._owner.probe is not None and not self.is_probing:
             self.is_probing = True
             on_reply = partial(self._on_probed, self._monotonic())
-            probe = (self._batches and self._owner.batch_probe) or self._owner.probe
-            self.request(probe, wait_s=SILENT_S, on_reply=on_reply, until_s=math.inf)
+            self.request(self._owner.probe, wait_s=SILENT_S, on_reply=on_reply, until_s=math.inf)
 
     def _on_probed(self, probed_s: float, reply: Message | DynamoError) -> None:
-        self.is_probing = False
-        if isinstance(reply, DeadlineExceeded | NodeUnavailable):
-            self._batches = None
+        # Even a late probe has passed the backlog. An error would start all retries at once.
+        is_late = isinstance(reply, DeadlineExceeded) and has_cause(reply, Cause.TOO_LATE)
+        has_drained = self._is_draining and is_late
+        self.is_probing = self._is_draining = False
+        self._late_since_s = math.inf
+        if isinstance(reply, DeadlineExceeded | NodeUnavailable) and not has_drained:
             for request_id in list(self._held):
                 if waiting := self._pending.pop(request_id, None):
                     *_, on_reply = waiting
@@ -766,39 +718,23 @@ class LinkCore:
         else:
             took_s = self._monotonic() - probed_s
             self._round_trip_s = min(took_s, self._round_trip_s)
-            if self._batches is None:
-                self._release(len(self._held), took_s)
-            else:
-                self._batches.note_probe(took_s, probed_s + took_s)
-                self._send_batch(self._batches, probed_s + took_s)
+            if self._held:  # Otherwise, a slow probe would leave the link idle, and be repeated.
+                self._answered_s = probed_s + took_s
+            for request_id in list(self._held):
+                if request_id in self._pending:
+                    self._release(request_id, took_s)
 
-    def _release(self, count_max: int, latency_s: float) -> int:
-        """Send the oldest held requests that have ``latency_s`` left, and return their number.
-
-        The wait of each held request starts again, because the other side has answered a probe.
-        """
-        now_s, count = self._monotonic(), 0
-        if self._held:  # Otherwise, a slow probe would leave the link idle, and be repeated.
-            self._answered_s = now_s
-        for request_id, (message, held_s, wait_s, on_reply) in list(self._held.items()):
-            if request_id not in self._pending:
-                continue  # The link has been closed.
-            *_, until_s, on_unsent = self._pending[request_id]
-            left_s = max(held_s + wait_s, until_s) - now_s
-            wait_s = min(wait_s, left_s)
-            if count >= count_max:
-                self._pending[request_id] = (now_s, wait_s, until_s, on_unsent)
-            elif left_s > latency_s:
-                del self._held[request_id], self._pending[request_id]
-                message = after_delay(message, now_s - held_s)
-                self.request(message, wait_s=wait_s, on_reply=on_reply, until_s=until_s)
-                count += 1
-            else:
-                # It times out unsent. After an earlier error, its caller would retry with less
-                # time. It must not be sent later either, because later requests now pass it.
-                del self._held[request_id]
-                self._pending[request_id] = (now_s, left_s, until_s, on_unsent)
-        return count
+    def _release(self, request_id: int, round_trip_s: float) -> None:
+        """Send a held request, whose wait starts again, unless its reply would come too late."""
+        held_s, wait_s, until_s, on_reply = self._pending.pop(request_id)
+        now_s = self._monotonic()
+        left_s = max(held_s + wait_s, until_s) - now_s
+        if left_s > round_trip_s:
+            message = after_delay(self._held.pop(request_id), now_s - held_s)
+            self.request(message, wait_s=min(wait_s, left_s), on_reply=on_reply, until_s=until_s)
+        else:
+            # It times out unsent. After an earlier error, its caller would retry with less time.
+            self._pending[request_id] = (now_s, left_s, until_s, on_reply)
 
     @property
     def lost(self) -> DynamoError | None:
@@ -928,21 +864,36 @@ class LinkCore:
             if not frame.request_id:  # A receipt.
                 self._progress_s = self._monotonic()
             else:  # `sweep` has already failed its request.
-                self._has_late_reply = True
+                self._note_late_reply()
             return
         # Decode before removing the request, so that `close` still fails it if the reply is
         # invalid.
         answer: Message | DynamoError = decode_body(frame.number, frame.body)
+        is_late = frame.request_id not in self._pending
         if isinstance(answer, Failure):
             answer = to_error(answer)
+            is_late |= has_cause(answer, Cause.TOO_LATE)
             if isinstance(answer, DeadlineExceeded) and self._is_wrongly_late(frame, answer):
                 self._close_to_resync_clocks(frame)
                 return
             if isinstance(answer, Overloaded) and self._is_behind_transfer(frame, answer):
                 answer = with_cause(answer, Cause.CROWDED_OUT)
+        if is_late:
+            self._note_late_reply()
+        else:
+            self._late_since_s = math.inf
         self._answer(frame.request_id, answer)
         for request_id in frame.other_ids:
             self._answer(request_id, answer)
+
+    def _note_late_reply(self) -> None:
+        """Start to drain the link if it has delivered only late replies for a while."""
+        now_s = self._monotonic()
+        self._late_since_s = min(self._late_since_s, now_s)
+        if self._owner.may_drain and now_s >= self._late_since_s + BACKED_UP_S:
+            self._progress_s = now_s  # The probe must not time out while the backlog moves.
+            self.probe()
+            self._is_draining = self.is_probing
 
     def _shed_if_held_up(self, frame: Frame, delay_ms: int) -> bool:
         """Reject a delayed request if the admission policy says so. Return whether it did."""
@@ -983,8 +934,6 @@ class LinkCore:
         if waiting is not None:
             self._answered_s, _, _, on_reply = waiting
             on_reply(answer)
-        else:
-            self._has_late_reply = True
 
     def _take_outbound(self) -> bytes | memoryview:
         """Remove and return the next bytes to send: the whole queue, or one chunk of a long

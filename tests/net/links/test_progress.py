@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import math
-from functools import partial
 
 import pytest
 
-from dynamo_py.client.transport.retries import PROBE
-from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, Overloaded
+from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.link import IDLE_S, LinkCore, LinkOwner
 from dynamo_py.net.links.transit_delay import TransitDelay
@@ -45,7 +43,7 @@ class Path:
     def __init__(self, round_trip_s=0.0):
         self._round_trip_s = round_trip_s
         self.now, self.asked, self.replies, self.silences = 1.0, [], [], []
-        self.client = self._end(probe=GetRing(), batch_probe=PROBE, on_silent=self.silences.append)
+        self.client = self._end(probe=GetRing(), may_drain=True, on_silent=self.silences.append)
         self.node = self._end(handle=lambda link, frames: self.asked.extend(frames))
 
     def _end(self, **options):
@@ -173,25 +171,20 @@ def test_a_slow_probe_is_not_repeated_and_does_not_end_later_checks(probe_s):
     assert [frame.number for frame in path.asked[2:]] == [NUMBERS[GetRing]]
 
 
-def test_a_backed_up_link_sends_writes_in_order_with_their_age_or_not_at_all():
-    path, replies, arrived = Path(), {}, []
-    for tick in range(200):
-        for number in range(3 * tick, min(3 * tick + 3, 300)):
-            put = repeated(
-                Put(b"b\0%d" % number, bytes(1000), b"", bytes(16), 0, Quorum(), 0), 1, 0
-            )
-            on_reply = partial(replies.__setitem__, number)
-            until_s = path.now + (2, 5)[number % 2]
-            path.client.request(put, wait_s=2, on_reply=on_reply, until_s=until_s)
-        path.run(0.1)
-        while path.asked:
-            frame = path.asked.pop(0)
-            path.node.reply(frame, Done())
-            if isinstance(put := decode_body(frame.number, frame.body), Put):
-                number = int(put.key[2:])
-                arrived.append(number)
-                assert put.age_ms + frame.delay_ms >= 0.8 * 100 * (tick - number // 3 - 1)
-    unsent = {number for number, reply in replies.items() if isinstance(reply, Overloaded)}
-    assert len(replies) == 300
-    assert len(unsent) > 100
-    assert arrived == sorted(set(arrived) - unsent)
+@pytest.mark.parametrize("has_timely_reply", [False, True])
+def test_a_link_with_only_late_replies_holds_requests_until_a_probe_has_passed(has_timely_reply):
+    path = Path()
+    for wait_s in (0.1, 0.1, 0.1, 10 if has_timely_reply else 0.1, 0.1):
+        path.client.request(Done(), wait_s=wait_s, on_reply=path.replies.append)
+    path.run(0.2)
+    for _ in range(5):
+        path.node.reply(path.asked.pop(0), Done())
+        path.run(0.3)
+    path.ask(repeated(ADD, 1, 0))
+    assert [frame.number for frame in path.asked] == [NUMBERS[Put if has_timely_reply else GetRing]]
+    if not has_timely_reply:
+        path.run(0.3)
+        path.node.reply(path.asked[0], Done())
+        path.run(0.2)
+        _, frame = path.asked
+        assert decode_body(frame.number, frame.body).age_ms >= 400
