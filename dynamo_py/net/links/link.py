@@ -417,9 +417,10 @@ class LinkCore:
     def _on_held_reply(
         self, request_id: int, on_reply: OnReply, reply: Message | DynamoError
     ) -> None:
-        if self._held.pop(request_id, None) and isinstance(reply, DynamoError):
-            reply = with_final_outcome(reply, is_write=False)  # It has never been sent.
-        on_reply(reply)
+        if self._held.pop(request_id, None):
+            _fail_unsent(on_reply, reply)
+        else:
+            on_reply(reply)
 
     def request_all(
         self,
@@ -734,7 +735,9 @@ class LinkCore:
             self.request(message, wait_s=min(wait_s, left_s), on_reply=on_reply, until_s=until_s)
         else:
             # It times out unsent. After an earlier error, its caller would retry with less time.
-            self._pending[request_id] = (now_s, left_s, until_s, on_reply)
+            # The next probe must not release it, because later requests now pass it.
+            del self._held[request_id]
+            self._pending[request_id] = (now_s, left_s, until_s, partial(_fail_unsent, on_reply))
 
     @property
     def lost(self) -> DynamoError | None:
@@ -1060,6 +1063,11 @@ class LinkCore:
 
 TOO_LATE_REPLY = to_message(with_cause(DeadlineExceeded(TOO_LATE), Cause.TOO_LATE))
 _HELD_UP = to_message(admission.HELD_UP)
+
+
+def _fail_unsent(on_reply: OnReply, error: Message | DynamoError) -> None:
+    """Pass on the error of a request that has never been sent, and so was not applied."""
+    on_reply(with_final_outcome(error, is_write=False) if isinstance(error, DynamoError) else error)
 
 
 def _take_chunk(outbound: list[bytes | memoryview]) -> bytes | memoryview:

@@ -138,7 +138,11 @@ def test_an_increment_fails_unsent_if_the_probe_has_left_too_little_time():
     path.ask(ADD, until_s=0)
     path.run(1.2)
     path.node.reply(path.asked[0], Done())
-    path.run(0.8)
+    path.run(0.1)
+    path.client.probe()  # A later, faster probe does not release it either.
+    path.run(0.1)
+    path.node.reply(path.asked[1], Done())
+    path.run(0.6)
     assert NUMBERS[Put] not in [frame.number for frame in path.asked]
     assert [error.outcome for error in path.replies] == ["not_applied"]
 
