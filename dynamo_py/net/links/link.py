@@ -45,7 +45,8 @@ unsent until such a link has answered a probe, if its timeout allows that.
 
 After a spike, a slow link can be full of requests that have timed out, and retries keep it full. If
 a client's link has delivered only late replies for `BACKED_UP_S`, it therefore *drains*: all new
-requests wait unsent until a probe has passed through the backlog.
+requests wait unsent until a probe has passed through the backlog. Until then, late replies count as
+progress.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
@@ -438,7 +439,7 @@ class LinkCore:
         frames = None
         has_room = len(self._pending) + len(ids) <= REQUESTS_PER_LINK_MAX and not self._is_full
         # The ids of a joint encoding are consecutive, so they must not wrap around.
-        if self._lost is None and has_room and ids.stop <= _FIELD_MAX:
+        if self._lost is None and has_room and ids.stop <= _FIELD_MAX and not self._is_draining:
             with suppress(ProtocolError, MemoryError):
                 frames = encode_requests(
                     [encode_body(message, level) for message in messages],
@@ -706,12 +707,12 @@ class LinkCore:
             self.request(self._owner.probe, wait_s=SILENT_S, on_reply=on_reply, until_s=math.inf)
 
     def _on_probed(self, probed_s: float, reply: Message | DynamoError) -> None:
-        # Even a late probe has passed the backlog. An error would start all retries at once.
-        is_late = isinstance(reply, DeadlineExceeded) and has_cause(reply, Cause.TOO_LATE)
-        has_drained = self._is_draining and is_late
+        was_draining, self._late_since_s = self._is_draining, math.inf
         self.is_probing = self._is_draining = False
-        self._late_since_s = math.inf
-        if isinstance(reply, DeadlineExceeded | NodeUnavailable) and not has_drained:
+        # A probe that the node has rejected as late has still passed the backlog.
+        if isinstance(reply, DeadlineExceeded | NodeUnavailable) and not (
+            was_draining and has_cause(reply, Cause.TOO_LATE)
+        ):
             for request_id in list(self._held):
                 if waiting := self._pending.pop(request_id, None):
                     *_, on_reply = waiting
@@ -723,7 +724,8 @@ class LinkCore:
                 self._answered_s = probed_s + took_s
             for request_id in list(self._held):
                 if request_id in self._pending:
-                    self._release(request_id, took_s)
+                    # After a backlog, the probe's time says nothing about the empty link.
+                    self._release(request_id, self._round_trip_s if was_draining else took_s)
 
     def _release(self, request_id: int, round_trip_s: float) -> None:
         """Send a held request, whose wait starts again, unless its reply would come too late."""

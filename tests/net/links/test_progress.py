@@ -184,11 +184,13 @@ def test_a_link_with_only_late_replies_holds_requests_until_a_probe_has_passed(h
     for _ in range(5):
         path.node.reply(path.asked.pop(0), Done())
         path.run(0.3)
-    path.ask(repeated(ADD, 1, 0))
+    path.ask(repeated(ADD, 1, 0), until_s=0)
     assert [frame.number for frame in path.asked] == [NUMBERS[Put if has_timely_reply else GetRing]]
     if not has_timely_reply:
-        path.run(0.3)
+        path.client.request_all([Done()], wait_s=2, on_reply=lambda *_: None)
+        path.run(1.2)  # The probe takes longer than the time that the requests have left.
+        assert len(path.asked) == 1
         path.node.reply(path.asked[0], Done())
         path.run(0.2)
-        _, frame = path.asked
-        assert decode_body(frame.number, frame.body).age_ms >= 400
+        _, frame, _ = path.asked
+        assert decode_body(frame.number, frame.body).age_ms >= 1300
