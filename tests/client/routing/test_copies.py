@@ -79,7 +79,8 @@ def wanted(cluster) -> set[bool]:
 
 
 def kinds(cluster) -> list[type]:
-    return [type(message) for message in cluster.asked]
+    """The kinds of requests, without those of the warm-up, which may still arrive after it."""
+    return [type(each) for each in cluster.asked if not each.key.startswith(b"other\0")]
 
 
 def test_two_equal_copies_are_an_answer(get, cluster):
