@@ -111,8 +111,8 @@ def merged_by_field(
         if (members := split(sibling.value or b"")) is None:
             return tuple(values)
         times = times_of(sibling, map(field_id, members))
-        # A backup gives a sibling without times one time for all fields. See `with_own_times`.
-        is_restored = sibling.original_timestamp != sibling.timestamp
+        # A backup or export gives a sibling without times one time for all fields.
+        is_restored = times.latest < sibling.timestamp
         has_one_time = is_restored and {times.absent, *times.by_id.values()} == {times.latest}
         if valid_times_in(sibling) and not has_one_time:
             timed.append((members, times))

@@ -185,9 +185,8 @@ class BatchPlanner:
                 replaces_all = True
         expires_ms, ttl_ms = put.expires_ms, 0
         # An edit leaves a permanent value permanent, so the replica must know the TTL's origin.
-        has_default_ttl = (
-            bucket.ttl_ms > 0 and expires_ms is None and not put.ttl_ms and is_edit(put)
-        )
+        needs_ttl = expires_ms is None and not put.ttl_ms and put.value is not None
+        has_default_ttl = bucket.ttl_ms > 0 and needs_ttl and is_edit(put)
         # Without an absolute expiry time, derive it from the ttl. 0 means that it never expires.
         if expires_ms is None:
             ttl_ms = bucket.ttl_ms if has_default_ttl else put.ttl_ms
