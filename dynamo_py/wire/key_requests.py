@@ -12,8 +12,8 @@ from typing import Any, Protocol
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.transactions import Commit
-from dynamo_py.wire.client.values import Put, Scan, repeated
-from dynamo_py.wire.codec import decode_body, encode_body  # Also declares all requests of clients.
+from dynamo_py.wire.client.values import Put, Scan
+from dynamo_py.wire.codec import decode_body  # This also declares all requests of clients.
 from dynamo_py.wire.messages import DECLARED, NUMBERS, AboutKeys, Message, Traced
 
 
@@ -87,15 +87,6 @@ def is_repeatable(message: Message) -> bool:
     if isinstance(message, Traced):
         message = decode_body(message.number, message.body)
     return not (isinstance(message, Put) and message.data_type and not is_strong(message.key))
-
-
-def after_delay(message: Message, delay_s: float) -> Message:
-    """Return ``message`` for sending ``delay_s`` later. A retry must not understate its age."""
-    if isinstance(message, Traced):
-        inner = after_delay(decode_body(message.number, message.body), delay_s)
-        return Traced(message.traceparent, *encode_body(inner))
-    is_retry = isinstance(message, AGED) and message.attempt
-    return repeated(message, 0, delay_s) if is_retry else message
 
 
 def scope_of(message: Message) -> bytes:

@@ -44,9 +44,9 @@ A NAT may have forgotten an idle connection. A request that cannot be repeated t
 unsent until such a link has answered a probe, if its timeout allows that.
 
 After a spike, a slow link can be full of requests that have timed out, and retries keep it full. If
-a client's link has delivered only late replies for `BACKED_UP_S`, it therefore *drains*: all new
-requests wait unsent until a probe has passed through the backlog. Until then, late replies count as
-progress.
+a client's link has delivered only late replies for `BACKED_UP_S`, it therefore *drains*: it rejects
+new requests with a deadline until a probe has passed through the backlog, and counts late replies
+as progress. It does not hold these requests, because their callers may be cancelled meanwhile.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
@@ -96,7 +96,7 @@ from dynamo_py.wire.frames import (
     encode_replies,
     encode_requests,
 )
-from dynamo_py.wire.key_requests import after_delay, is_repeatable
+from dynamo_py.wire.key_requests import is_repeatable
 from dynamo_py.wire.messages import DECLARED, Done, Failure, Message
 from dynamo_py.wire.reasons.compat import has_cause
 from dynamo_py.wire.reasons.kinds import Cause
@@ -263,7 +263,7 @@ class LinkOwner(NamedTuple):
     probe: Message | None = None
     """A cheap request that every node answers. If None, `sweep` never closes a silent link."""
     may_drain: bool = False
-    """Whether a link that delivers only late replies holds new requests. It needs ``probe``."""
+    """Whether a link that delivers only late replies rejects requests. It needs ``probe``."""
     on_silent: Callable[[Any], None] = ignore
     """Called with a link that stays silent after a probe. Other links may be dead too."""
     on_stale_ring: Callable[[], None] = ignore
@@ -297,7 +297,7 @@ class LinkCore:
     _progress_s = -math.inf
     """The time of the last progress."""
     _is_draining = False
-    """Whether all new requests wait for the pending probe."""
+    """Whether new requests are rejected until the pending probe ends."""
     _late_since_s = math.inf
     """The time of the first late reply since the last timely one."""
     _receipt_due_s = math.inf
@@ -371,15 +371,20 @@ class LinkCore:
         Progress on the link extends ``wait_s``, at most until the time ``until_s``.
 
         If the request cannot be sent, ``on_reply`` is called before this method returns, with an
-        error whose outcome is ``not_applied``. That happens if the link is lost or full, if the
-        message is too large, or if the other side runs a release that does not know the message.
+        error whose outcome is ``not_applied``. That happens if the link is lost, full or draining,
+        if the message is too large, or if the other side's release does not know the message.
         """
         now_s = self._monotonic()
-        is_held = self._is_draining
+        if self._is_draining and until_s < math.inf:
+            on_reply(
+                admission.busy(f"the link to {self.connection.remote} is too slow for the load")
+            )
+            return
+        is_held = False
         if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
             self.probe()  # Even if the request cannot wait, the probe measures the round trip.
             has_time = max(wait_s, until_s - now_s) >= HELD_ROUND_TRIPS_MIN * self._round_trip_s
-            is_held |= self.is_probing and has_time
+            is_held = self.is_probing and has_time
         if self._lost is not None or self._is_full:
             on_reply(self._refusal())
             return
@@ -707,12 +712,9 @@ class LinkCore:
             self.request(self._owner.probe, wait_s=SILENT_S, on_reply=on_reply, until_s=math.inf)
 
     def _on_probed(self, probed_s: float, reply: Message | DynamoError) -> None:
-        was_draining, self._late_since_s = self._is_draining, math.inf
         self.is_probing = self._is_draining = False
-        # A probe that the node has rejected as late has still passed the backlog.
-        if isinstance(reply, DeadlineExceeded | NodeUnavailable) and not (
-            was_draining and has_cause(reply, Cause.TOO_LATE)
-        ):
+        self._late_since_s = math.inf
+        if isinstance(reply, DeadlineExceeded | NodeUnavailable):
             for request_id in list(self._held):
                 if waiting := self._pending.pop(request_id, None):
                     *_, on_reply = waiting
@@ -724,8 +726,7 @@ class LinkCore:
                 self._answered_s = probed_s + took_s
             for request_id in list(self._held):
                 if request_id in self._pending:
-                    # After a backlog, the probe's time says nothing about the empty link.
-                    self._release(request_id, self._round_trip_s if was_draining else took_s)
+                    self._release(request_id, took_s)
 
     def _release(self, request_id: int, round_trip_s: float) -> None:
         """Send a held request, whose wait starts again, unless its reply would come too late."""
@@ -733,7 +734,7 @@ class LinkCore:
         now_s = self._monotonic()
         left_s = max(held_s + wait_s, until_s) - now_s
         if left_s > round_trip_s:
-            message = after_delay(self._held.pop(request_id), now_s - held_s)
+            message = self._held.pop(request_id)
             self.request(message, wait_s=min(wait_s, left_s), on_reply=on_reply, until_s=until_s)
         else:
             # It times out unsent. After an earlier error, its caller would retry with less time.

@@ -6,13 +6,13 @@ import math
 
 import pytest
 
-from dynamo_py.errors import DeadlineExceeded, NodeUnavailable
+from dynamo_py.errors import DeadlineExceeded, NodeUnavailable, Overloaded
 from dynamo_py.net.links.handshake import Incoming
 from dynamo_py.net.links.link import IDLE_S, LinkCore, LinkOwner
 from dynamo_py.net.links.transit_delay import TransitDelay
 from dynamo_py.wire.client.cluster import GetRing
-from dynamo_py.wire.client.values import Fetched, Put, Quorum, repeated
-from dynamo_py.wire.codec import decode_body, encode_body
+from dynamo_py.wire.client.values import Fetched, Put, Quorum
+from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 from dynamo_py.wire.levels import LEVEL
 from dynamo_py.wire.messages import NUMBERS, Done, Traced
@@ -176,7 +176,7 @@ def test_a_slow_probe_is_not_repeated_and_does_not_end_later_checks(probe_s):
 
 
 @pytest.mark.parametrize("has_timely_reply", [False, True])
-def test_a_link_with_only_late_replies_holds_requests_until_a_probe_has_passed(has_timely_reply):
+def test_a_link_with_only_late_replies_rejects_requests_until_a_probe_passes(has_timely_reply):
     path = Path()
     for wait_s in (0.1, 0.1, 0.1, 10 if has_timely_reply else 0.1, 0.1):
         path.client.request(Done(), wait_s=wait_s, on_reply=path.replies.append)
@@ -184,13 +184,11 @@ def test_a_link_with_only_late_replies_holds_requests_until_a_probe_has_passed(h
     for _ in range(5):
         path.node.reply(path.asked.pop(0), Done())
         path.run(0.3)
-    path.ask(repeated(ADD, 1, 0), until_s=0)
-    assert [frame.number for frame in path.asked] == [NUMBERS[Put if has_timely_reply else GetRing]]
-    if not has_timely_reply:
-        path.client.request_all([Done()], wait_s=2, on_reply=lambda *_: None)
-        path.run(1.2)  # The probe takes longer than the time that the requests have left.
-        assert len(path.asked) == 1
-        path.node.reply(path.asked[0], Done())
-        path.run(0.2)
-        _, frame, _ = path.asked
-        assert decode_body(frame.number, frame.body).age_ms >= 1300
+    path.replies.clear()
+    path.ask(ADD, until_s=0)
+    path.client.request_all([Done()], wait_s=2, on_reply=lambda _, each: path.replies.append(each))
+    assert path.outcomes() == ([] if has_timely_reply else [Overloaded, Overloaded])
+    path.node.reply(path.asked[0], Done())
+    path.run(0.2)
+    path.ask(ADD, until_s=0)
+    assert [frame.number for frame in path.asked].count(NUMBERS[Put]) == 1 + has_timely_reply
