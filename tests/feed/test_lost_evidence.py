@@ -10,8 +10,9 @@ import trio
 from dynamo_py import CursorExpired, QuorumNotMet
 from dynamo_py.causality import timestamp_at
 from dynamo_py.client.changes.reader import FeedReader, ReaderLimits
+from dynamo_py.requests.feed import coordinator
 from dynamo_py.requests.feed.states import read_states
-from dynamo_py.requests.feed.sweep import Sweep, started
+from dynamo_py.requests.feed.sweep import Sweep, promised_by, started
 from dynamo_py.wire.client.changes import Backlog, ExpireCursors, FeedPosition, ReadChanges
 from feeds import cursor_now, is_expired, read_all
 from simulated_feeds import fill, grow, roll_back_all, rolling_restart, simulated, until
@@ -400,6 +401,29 @@ async def test_a_sweep_that_began_during_an_outage_can_be_resumed(sim, bucket, f
     await sim.wait_converged()
     later, _ = await read_all(bucket, seen[-1].cursor)
     assert {change.key: change.one() for change in seen} | dict(later) == values
+
+
+@simulated()
+async def test_a_restart_between_the_steps_of_a_sweep_does_not_count_as_a_rollback(
+    sim, bucket, monkeypatch
+):
+    node = sim.nodes[1]
+    began = await node.requests.ask(ReadChanges(b"b\0", FeedPosition()), timeout_s=5)
+    sim.crash(3)
+    await trio.sleep(10)
+    end = timestamp_at(node.clock.wall_ms())
+    await trio.sleep(1)
+    sim.restart(3)
+    await sim.wait_converged()
+
+    async def read_clocks(*_):
+        return end
+
+    with monkeypatch.context() as patch:
+        patch.setattr(coordinator, "_latest_time", read_clocks)
+        page = await node.requests.ask(ReadChanges(b"b\0", began.next), timeout_s=5)
+    assert page.next.since == end
+    assert promised_by(sim.nodes[3].view.me, page.next) == began.next.since
 
 
 @pytest.mark.parametrize(

@@ -391,6 +391,13 @@ class _PageReader:
         if again:
             lists = {node: listed for node, listed in lists.items() if node not in again}
             lists |= await self._rounds.ask(again, ChangedKeys)
+        # Skip a node that was down at the end of the period. Otherwise, the next cursor would say
+        # that it has answered at that time, which looks like a rollback.
+        for node, listed in list(lists.items()):
+            was_down = is_within(self._sweep.position.until, listed.downtimes)
+            if was_down and not (listed.trimmed or listed.late):
+                self._rounds.silent.add(node)
+                del lists[node]
         return lists
 
     def _arc_for(self, node: bytes) -> ListedArc | None:
