@@ -144,9 +144,11 @@ def _decode_with_fields(data: bytes) -> Record:
             siblings = tuple(with_fields(s, dict(s.fields)) for s in found.siblings)
             break
     record = Record(found.vector, siblings, found.retired, found.superseded)
-    if siblings and siblings is found.siblings and len(data) >= LARGE_VALUE_BYTES:
-        return record  # All fields are in order, and encoding a large value takes milliseconds.
-    if encode_record(record) != data:
+    checked = record
+    if len(siblings) == 1 and len(siblings[0].value or b"") >= LARGE_VALUE_BYTES:
+        # Encoding a large value takes milliseconds, so check only the bytes around it.
+        checked, data = _with_value(record, siblings[0], b""), without_large(data, start=1)
+    if encode_record(checked) != data:
         raise ProtocolError("not a record: its named fields are not sorted, or there are none")
     return record
 

@@ -29,10 +29,10 @@ bound of both inputs, so replicas that keep merging converge on the same record.
 
 The expiry time is the only part of a sibling that can change. A changed sibling keeps its dot, and
 gets an `ExpiryStamp` in a reserved named field. In a merge, each remaining sibling takes the expiry
-time from the latest change to the same write. An edit replaces a sibling, so it also takes the time
-from other versions, even superseded ones: an update from those with the same `ExpiryOrigin`, and a
-CRDT from all its versions, unless it had already expired next to the changed version. These rules
-for edits are not associative, but stamps only increase, so replicas still converge.
+time from the latest change to the same write. An *edit* (an update, or a change of a CRDT) replaces
+a sibling. It therefore also takes the time from other versions, even superseded ones, unless it had
+already expired next to the changed version. Plain values must have the same `ExpiryOrigin`. These
+rules for edits are not associative, but stamps only increase, so replicas still converge.
 
 Invariants:
 
@@ -202,8 +202,9 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         have given a TTL to a permanent value.
         """
         origin, is_counter = self.expiry_origin, self.value_fields.get(TYPE_FIELD) == b"counter"
-        is_undone = stamp.timestamp < origin.ttl_set_at and is_counter != bool(expires_ms)
-        return origin.expires_ms if is_undone else expires_ms
+        would_set_ttl = expires_ms == NEVER_EXPIRES if is_counter else expires_ms != NEVER_EXPIRES
+        is_edit_later = stamp.timestamp < origin.ttl_set_at
+        return origin.expires_ms if is_edit_later and would_set_ttl else expires_ms
 
     @property
     def value_fields(self) -> dict[str, bytes]:

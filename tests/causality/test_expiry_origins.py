@@ -22,6 +22,7 @@ from dynamo_py.causality.codec import without_marks
 from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, with_field
 from dynamo_py.config import LARGE_VALUE_BYTES
+from dynamo_py.errors import ProtocolError
 from dynamo_py.storage.replica.expiry import with_new_expiry
 from dynamo_py.storage.replica.writes import RecordMaker, Write
 
@@ -204,6 +205,9 @@ def test_the_outline_of_a_large_updated_value_omits_the_value():
     encoded = encode_record(replace(updated, siblings=(large,)))
     assert decode_record(encoded).siblings == (large,)
     assert decode_outline(encoded).siblings == (replace(large, value=b""),)
+    # The short name of the field, in a longer form than necessary.
+    with pytest.raises(ProtocolError):
+        decode_record(encoded.replace(b"\xa7:origin", b"\xd9\x07:origin"))
 
 
 def test_an_expire_that_has_passed_does_not_remove_a_later_update():

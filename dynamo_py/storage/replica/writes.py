@@ -159,7 +159,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
         return fields
 
     @property
-    def is_edit(self) -> bool:
+    def may_derive_expiry(self) -> bool:
         """Whether the new expiry time may depend on the old one."""
         if self.data_type or TYPE_FIELD in self.fields:  # A permanent CRDT needs only its stamp.
             return self.data_type in DATA_TYPES and self.expires_ms > 0
@@ -449,7 +449,7 @@ class RecordMaker:
 
     def _with_origin(self, new: Sibling, held: Record, seen: Context, write: Write) -> Sibling:
         """Return ``new`` with the origin of its expiry time, if ``write`` is an edit."""
-        if not (self.stores_marks and write.is_edit):
+        if not (self.stores_marks and write.may_derive_expiry):
             return new
         # A replica that lacks a write or an `expire` which the client has read is outdated.
         expire_seen = 0 if write.expiry_seen == IF_NOT_EXPIRED else write.expiry_seen
@@ -573,6 +573,7 @@ class RecordMaker:
             attempts.append(attempt_of(timestamp, write.write_id))
         context = Context(context.vector, timestamp, context.seen)
         resets = draft.resets if self.stores_marks else None
+        # The group only restarts the bucket's TTL if none of its changes has a TTL of its own.
         if last.has_default_ttl and not all(write.has_default_ttl for write, _ in earlier):
             last = msgspec.structs.replace(last, has_default_ttl=False)
         record, sibling = self._updated(key, held, context, _with_value_of(draft, last), resets)
