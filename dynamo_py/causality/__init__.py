@@ -8,7 +8,7 @@ clock. None of it does any I/O.
     visibility, intents                      the values that readers see; unfinished transactions
     data_types, excerpts                     CRDT merges: counters, sets and maps
     resets, removals                         deletes of CRDTs that race with changes
-    late_siblings                            writes that a backup has missed
+    late_siblings, races                     writes that a backup has missed; races to warn about
     field_changes, field_times, field_merge  merging by field
     codec, bare_records                      the encoding of records and contexts
 """

@@ -23,7 +23,6 @@ from functools import reduce
 
 from msgspec.structs import replace
 
-from dynamo_py.causality.attempts import timestamp_of
 from dynamo_py.causality.data_types import (
     TypeState,
     data_type_of,
@@ -82,27 +81,6 @@ def oldest_first(record: Record, now_ms: int) -> tuple[Sibling, ...]:
         writes.insert(place, write)
     places = {each.write_id: place for place, each in enumerate(writes)}
     return tuple(sorted(values, key=lambda each: places[each.write_id]))
-
-
-def has_restore_raced(record: Record) -> bool:
-    """Return whether rule 6 may err, because a restore has missed an earlier plain value.
-
-    The rule orders the two correctly, unless there is a third write, such as a superseded delete.
-    """
-    if len(record.siblings) < 2:
-        return False
-    plain = [each for each in record.siblings if each.value is not None and not data_type_of(each)]
-    # Siblings that were restored together count as one write.
-    has_third = len({each.original_timestamp for each in record.siblings}) > 2
-    superseded_at = timestamp_of(record.superseded[-1]) if record.superseded else 0
-    return any(
-        has_third or missed.original_timestamp < max(superseded_at, missed.timestamp)
-        for restored in plain
-        if restored.original_timestamp != restored.timestamp
-        for missed in plain
-        if missed.timestamp < restored.timestamp
-        and missed.original_timestamp != restored.original_timestamp
-    )
 
 
 def _is_kept(earlier: Sibling, write: Sibling) -> bool:

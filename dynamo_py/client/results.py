@@ -14,7 +14,8 @@ from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.visibility import has_restore_raced, live_values, visible_values
+from dynamo_py.causality.races import has_expiry_raced, has_restore_raced
+from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
 from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
@@ -310,7 +311,8 @@ def fetched(
         visible = visible_values(record, now_ms, True) if has_siblings else values
         chosen = (siblings[values.index(visible[0])],) if visible else ()
         is_update = has_siblings and visible and visible[0].write_id.endswith(CHANGE)
-        if is_update or (has_siblings and has_restore_raced(record)):
+        has_raced = has_siblings and (has_restore_raced(record) or has_expiry_raced(record, now_ms))
+        if is_update or has_raced:
             check_for_undone_delete(key, record, now_ms)
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)

@@ -290,6 +290,35 @@ async def test_readers_backups_and_merges_warn_of_a_restore_that_has_raced_with_
         assert ("being deleted or restored" in caplog.text) == (race == "put and delete")
 
 
+@pytest.mark.parametrize("updates", [1, 10])
+@pytest.mark.parametrize("is_raced", [False, True])
+@in_two_regions
+async def test_readers_warn_of_a_raced_restore_whose_value_was_updated(
+    sim, eu, us, place, updates, is_raced, caplog
+):
+    near, far = (store.bucket("b", codec="json", resolver="fields") for store in (eu, us))
+    await near.overwrite("k", {"n": 0})
+    await back_up(place, eu)
+    await caught_up(sim)
+    if is_raced:
+        sim.cut("us")
+        await far.overwrite("k", {"deleted": 1})
+    await trio.sleep(1)
+    await near.delete("k")
+    await restore(place, eu)
+    for _ in range(updates):
+        await near.update("k", lambda old: {"n": old["n"] + 1})
+    if not is_raced:  # A conflict of two later updates has nothing to do with the restore.
+        await caught_up(sim)
+        sim.cut("us")
+        await far.update("k", lambda old: old | {"far": 1})
+        await near.update("k", lambda old: old | {"near": 1})
+    await heal(sim)
+    undone_deletes._logged.clear()
+    await near.get("k")
+    assert ("being deleted or restored" in caplog.text) == is_raced
+
+
 @in_two_regions
 async def test_a_loser_stays_hidden_if_the_winner_expires_during_a_restore(sim, eu, us, place):
     await eu.admin.set_bucket("b", resolver="last_write_wins")

@@ -8,8 +8,11 @@ import pytest
 import trio
 
 from dynamo_py import NEVER
+from dynamo_py.client.problems import undone_deletes
 from dynamo_py.testing import Simulation
-from tests.helpers.simulated_regions import caught_up
+from tests.helpers.simulated_regions import caught_up, in_regions
+
+in_two_regions = in_regions({"eu": 1, "us": 1}, replicas=1)
 
 
 def objects(store, name):
@@ -76,3 +79,57 @@ def test_an_update_beside_an_expired_sibling_does_not_undo_never():
             assert await us.bucket("b").ttl("k") is None
 
     Simulation(regions={"eu": 1, "us": 1}, replicas=1, partitions=4).run(main)
+
+
+async def warns(bucket, key, caplog):
+    """Return whether a get of the key logs a warning about its expiry time."""
+    caplog.clear()
+    undone_deletes._logged.clear()
+    await bucket.get(key)
+    return undone_deletes.RACED_EXPIRY in caplog.text
+
+
+@in_two_regions
+async def test_readers_warn_only_of_the_object_whose_edit_has_expired(sim, eu, us, caplog):
+    near, far = objects(eu, "b"), objects(us, "b")
+    keys = ("extended", "renewed", "rewritten", "expired")
+    for key in keys:
+        await near.overwrite(key, {"far": 0, "near": 0}, ttl=20)
+    await caught_up(sim)
+    sim.cut("us")
+    for key in keys:
+        await far.update(key, lambda old: old | {"far": 1})
+    await near.expire("extended", 1000)
+    for key in ("renewed", "rewritten"):
+        await near.update(key, lambda old: old | {"near": 1}, ttl=1000)
+    await trio.sleep(25)
+    await near.update("rewritten", lambda old: old | {"near": 2})
+    sim.heal()
+    await caught_up(sim)
+    for key in keys:
+        found = (await near.get(key)).one()
+        has_lost_edit = found is not None and not found["far"]
+        assert await warns(near, key, caplog) == has_lost_edit == (key == "rewritten"), key
+
+
+@pytest.mark.parametrize("resolver", ["union", "last_write_wins"])
+@in_two_regions
+async def test_readers_warn_if_an_edit_has_a_cancelled_expire(sim, eu, us, resolver, caplog):
+    await eu.admin.set_bucket("b", resolver=resolver)
+    near, far = eu.bucket("b"), us.bucket("b")
+    for key in ("overwritten", "updated"):
+        await near.put(key, b"first")
+        await near.expire(key, 60)
+    await caught_up(sim)
+    sim.cut("us")
+    await near.overwrite("overwritten", b"permanent")
+    await near.update("updated", lambda _: b"near")
+    await trio.sleep(1)
+    for key in ("overwritten", "updated"):
+        await far.update(key, lambda _: b"far")
+    sim.heal()
+    await caught_up(sim)
+    for wait_s in (0, 60):
+        await trio.sleep(wait_s)
+        assert await warns(near, "overwritten", caplog)
+        assert not await warns(near, "updated", caplog)

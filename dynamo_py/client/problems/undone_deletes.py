@@ -1,16 +1,25 @@
-"""Warns about values that may be wrong, because a change raced with a delete or a restore."""
+"""Warns about values that may be wrong, after a race with a delete, restore or expiry."""
 
 from __future__ import annotations
 
 from dynamo_py.causality import Record, Sibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
+from dynamo_py.causality.races import has_expiry_raced, has_restore_raced
 from dynamo_py.causality.resets import merged_resets
-from dynamo_py.causality.visibility import has_restore_raced, live_values
+from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.runtime.observability.log import get_logger
 
 INTERVAL_MS = 60_000
 """Length of the intervals in which a process logs one line for each kind of value."""
+UNDONE_DELETE = (
+    "a value was changed while it was being deleted or restored, and may include deleted"
+    " contents or lack restored ones: check it, or delete it and write or restore it again"
+)
+RACED_EXPIRY = (
+    "an edit raced with a change of its key's expiry time, and may have expired or have the wrong"
+    " expiry time: check the value, and overwrite it with the intended ttl"
+)
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")
 _logged: dict[str, int] = {}
@@ -32,20 +41,17 @@ def log_undone_delete(key: str | bytes, kind: str, now_ms: int) -> None:
 
 def warn_of_undone_delete(key: str | bytes, kind: str) -> None:
     """Warn about ``key``, for which `suspect_kind` has returned ``kind``."""
-    log.warning(
-        "a value was changed while it was being deleted or restored, and may include deleted"
-        " contents or lack restored ones: check it, or delete it and write or restore it again",
-        key=key,
-        kind=kind,
-    )
+    log.warning(RACED_EXPIRY if kind == "expiry" else UNDONE_DELETE, key=key, kind=kind)
 
 
 def suspect_kind(record: Record, now_ms: int) -> str:
-    """Return the suspect value's data type, "update" or "restore" for a plain value, or ""."""
+    """Return a suspect CRDT's data type, the name of a plain value's race, or ""."""
     if len(record.siblings) == 1 and type(record.siblings[0]) is Sibling:  # The usual case.
         return ""
     if has_restore_raced(record):
         return "restore"
+    if has_expiry_raced(record, now_ms):
+        return "expiry"
     resets = merged_resets(record.siblings)
     has_tombstone = len(record.siblings) > 1 and any(s.value is None for s in record.siblings)
     if not (has_tombstone or resets.has_suspects):

@@ -83,7 +83,7 @@ class RiakObject:
         record = Record() if stored is None else decode_record(stored)
         siblings = visible_values(record, now_ms, is_last_write_wins(properties))
         self.suspect_kind = suspect_kind(record, now_ms)
-        """The kind of value if it may include deleted contents, and otherwise an empty string."""
+        """The kind of value if a race may have made it wrong, and otherwise an empty string."""
         self.expires = any(sibling.expires_ms for sibling in record.siblings)
         """Whether a sibling has an expiry time, so that the visible values depend on ``now_ms``."""
         self.is_deleted = bool(record.siblings) and not siblings
