@@ -290,8 +290,7 @@ async def test_readers_backups_and_merges_warn_of_a_restore_that_has_raced_with_
         assert ("being deleted or restored" in caplog.text) == (race == "put and delete")
 
 
-@pytest.mark.parametrize("updates", [1, 10])
-@pytest.mark.parametrize("is_raced", [False, True])
+@pytest.mark.parametrize(("is_raced", "updates"), [(True, 1), (True, 5), (False, 1), (False, 10)])
 @in_two_regions
 async def test_readers_warn_of_a_raced_restore_whose_value_was_updated(
     sim, eu, us, place, updates, is_raced, caplog
@@ -312,7 +311,8 @@ async def test_readers_warn_of_a_raced_restore_whose_value_was_updated(
         await caught_up(sim)
         sim.cut("us")
         await far.update("k", lambda old: old | {"far": 1})
-        await near.update("k", lambda old: old | {"near": 1})
+        for number in range(updates):
+            await near.update("k", lambda old, near=number: old | {"near": near})
     await heal(sim)
     undone_deletes._logged.clear()
     await near.get("k")

@@ -17,8 +17,8 @@ UNDONE_DELETE = (
     " contents or lack restored ones: check it, or delete it and write or restore it again"
 )
 RACED_EXPIRY = (
-    "an edit raced with a change of its key's expiry time, and may have expired or have the wrong"
-    " expiry time: check the value, and overwrite it with the intended ttl"
+    "a key has concurrent writes, and one of them may expire too early or has already expired:"
+    " check the value, and overwrite it with the intended ttl"
 )
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")

@@ -259,7 +259,7 @@ class _Events:
         properties = self._node.view.buckets.properties_of_key(change.key)
         # Present the record as the reply to a get, to show the same values as a GET would.
         reply = Fetched(change.record, change.now_ms, replied=[], degraded=False, primaries=0)
-        values = found_in(reply, properties).values
+        values = found_in(change.key, reply, properties).values
         key = change.key.partition(SEPARATOR)[2]
         text = text_of(key)
         document = {"key": text, "exists": bool(values)}

@@ -221,7 +221,7 @@ def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
     key = text_of(found.key)
     # Present the record as the reply to a get, to show the same values as a GET would.
     reply = Fetched(found.record, found.now_ms, replied=[], degraded=False, primaries=0)
-    values = [json_value(value) for value in found_in(reply, properties).values]
+    values = [json_value(value) for value in found_in(found.key, reply, properties).values]
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
 
 

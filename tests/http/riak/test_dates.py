@@ -15,7 +15,9 @@ from dynamo_py.wire.client.values import Fetched
 
 
 def read(record, now_ms):
-    return found_in(Fetched(encode_record(record), now_ms, ["n1"], False, 1), BucketProperties())
+    return found_in(
+        b"k", Fetched(encode_record(record), now_ms, ["n1"], False, 1), BucketProperties()
+    )
 
 
 @pytest.mark.parametrize("seed", range(5))

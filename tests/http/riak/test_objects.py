@@ -320,7 +320,7 @@ def test_a_value_that_a_clock_dated_in_the_future_was_not_modified_later_than_no
     dot = Dot(1, 1, 1)
     record = Record(vector_of([dot]), (Sibling(dot, b"v", timestamp_at(1_500_000), b"w"),))
     reply = Fetched(encode_record(record), now_s * 1000, ["n1"], False, 1)
-    (value,) = found_in(reply, BucketProperties()).values
+    (value,) = found_in(b"k", reply, BucketProperties()).values
     assert value.modified_s == modified_s
     assert f"Last-Modified: Thu, 01 Jan 1970 00:{modified_s // 60}:" in value.lines
 

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from dynamo_py.client.problems import undone_deletes
 from dynamo_py.server.http import scans
 
 ORDERS = "/buckets/sorted%2Forders/keys"
@@ -114,3 +115,11 @@ def test_gets_and_scans_count_for_the_host_of_their_client(node, ask, items):
         "127.0.0.1": (1, 0, True),
         "local": (0, 1, False),
     }
+
+
+def test_a_scan_warns_of_a_suspect_value_as_a_get_does(node, items, monkeypatch, caplog):
+    node.store.bucket("sorted/orders").put("suspect", b"raced with a delete")
+    monkeypatch.setattr("dynamo_py.server.http.riak.found.suspect_kind", lambda *_: "update")
+    undone_deletes._logged.clear()
+    items(f"{ORDERS}?values=true")
+    assert undone_deletes.UNDONE_DELETE in caplog.text

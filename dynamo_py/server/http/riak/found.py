@@ -19,7 +19,7 @@ from dynamo_py.causality.field_changes import baseline_of, digests_of, with_base
 from dynamo_py.causality.field_merge import merged_by_field
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.visibility import visible_values
-from dynamo_py.client.problems.undone_deletes import suspect_kind
+from dynamo_py.client.problems.undone_deletes import log_undone_delete, suspect_kind
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
@@ -30,6 +30,7 @@ from dynamo_py.server.http.protocol.responses import GZIP_TAG, clean, http_date,
 from dynamo_py.server.http.riak import dates, fields
 from dynamo_py.server.http.riak.conditions import has_conditions, refusal
 from dynamo_py.server.http.riak.standard_json import standard_json
+from dynamo_py.storage.replica.conflicts import shown_key
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
 
@@ -196,7 +197,15 @@ def _with_small_baseline(context: bytes, record: Record, merged: tuple[Sibling, 
     return extended if len(extended) <= VCLOCK_BYTES_MAX else context
 
 
-def found_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
+def found_in(key: bytes, reply: Fetched, properties: BucketProperties) -> RiakObject:
+    """Decode the reply to a get of ``key``, and warn if a race may have made its value wrong."""
+    found = _object_in(reply, properties)
+    if found.suspect_kind:
+        log_undone_delete(shown_key(key), found.suspect_kind, reply.now_ms)
+    return found
+
+
+def _object_in(reply: Fetched, properties: BucketProperties) -> RiakObject:
     """Decode the reply to a get into a `RiakObject`. Results for small records are cached."""
     stored = reply.record
     if stored is not None and len(stored) <= CACHED_BYTES_MAX:

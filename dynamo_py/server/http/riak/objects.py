@@ -11,7 +11,6 @@ import trio
 
 from dynamo_py.causality import decode_context
 from dynamo_py.causality.field_changes import with_baseline
-from dynamo_py.client.problems.undone_deletes import log_undone_delete
 from dynamo_py.client.results import plain_context
 from dynamo_py.client.updates.backoff import pause_s_max
 from dynamo_py.client.updates.by_field.access import KeyAccess
@@ -75,7 +74,6 @@ from dynamo_py.server.http.serving.parameters import (
 from dynamo_py.server.http.serving.resource import Resource, route
 from dynamo_py.server.http.serving.rights import check_key
 from dynamo_py.server.http.serving.sub_path import public_path
-from dynamo_py.storage.replica.conflicts import shown_key
 from dynamo_py.wire.client.buckets import is_strong
 from dynamo_py.wire.client.cluster import Explain, Explanation
 from dynamo_py.wire.client.values import Fetched, Get, Stored
@@ -145,10 +143,7 @@ class Objects(Resource):
             respond(response)
 
     def _found(self, key: bytes, reply: Fetched) -> RiakObject:
-        found = found_in(reply, self.node.view.buckets.properties_of_key(key))
-        if found.suspect_kind:
-            log_undone_delete(shown_key(key), found.suspect_kind, reply.now_ms)
-        return found
+        return found_in(key, reply, self.node.view.buckets.properties_of_key(key))
 
     async def _read(self, request: HttpRequest, key: bytes) -> RiakObject:
         return self._found(key, await self.get(request, key))
