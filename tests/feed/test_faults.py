@@ -444,6 +444,22 @@ async def test_a_cursor_survives_an_outage_a_lost_disk_and_joins(sim, bucket, sk
     await write_and_read(bucket, cursor, 1)
 
 
+@simulated(partitions=16, seed=4)
+async def test_a_cursor_from_the_middle_of_a_sweep_survives_a_lost_disk_and_joins(sim, bucket):
+    for number in range(24):
+        await bucket.put(f"k{number}", 0, w=3)
+    sim.crash(2)
+    await trio.sleep(10)
+    cursor = await cursor_now(bucket)
+    values = await fill(bucket, 24, 1)
+    first = await bucket.changes(cursor).poll(20)
+    await rolling_restart(sim, 2)
+    await rolling_restart(sim, 3, wipe=True)
+    await grow(sim, 2)
+    later, _ = await read_all(bucket, first.cursor)
+    assert {first.key: first.one()} | dict(later) == values
+
+
 @pytest.mark.parametrize("is_rolled_back", [False, True])
 @simulated(4)
 async def test_a_node_that_was_skipped_later_still_tells_an_outage_from_a_rollback(

@@ -268,6 +268,8 @@ class _PageReader:
         self._partitions = partitions_with(self._view, asked.prefix)
         """The partitions that the sweep has not finished."""
         self._lists: dict[bytes, ChangedKeys] = {}
+        self._restarted: set[bytes] = set()
+        """The nodes that answer, but count as silent because they were down at the period's end."""
         self._states: dict[tuple[int, bytes], LogState] = {}
         """The logs that are not complete although their node has answered."""
         self._deferred: set[int] = set()
@@ -396,9 +398,16 @@ class _PageReader:
         for node, listed in list(lists.items()):
             was_down = is_within(self._sweep.position.until, listed.downtimes)
             if was_down and not (listed.trimmed or listed.late):
-                self._rounds.silent.add(node)
+                self._restarted.add(node)
                 del lists[node]
+        self._rounds.silent |= self._restarted
         return lists
+
+    def _side_rounds(self) -> Rounds:
+        """Return rounds for questions about the past, which a restarted node can answer too."""
+        rounds = self._rounds.fork()
+        rounds.silent -= self._restarted
+        return rounds
 
     def _arc_for(self, node: bytes) -> ListedArc | None:
         """Return the remaining partitions as one range (an *arc*) for a request to ``node``.
@@ -570,7 +579,7 @@ class _PageReader:
     async def _locate(self) -> None:
         """Ask all members how far back their logs reach, to find the logs of former primaries."""
         members = self._view.local_nodes.keys() - self._older_members
-        replies = await self._rounds.fork().ask(dict.fromkeys(members, GetLogStarts()), LogStarts)
+        replies = await self._side_rounds().ask(dict.fromkeys(members, GetLogStarts()), LogStarts)
         self._former_starts = {
             node: dict(replies[node].starts) if node in replies else None for node in members
         }
@@ -621,9 +630,10 @@ class _PageReader:
         if not (doubtful and skipped):
             return set()
         asked = GetDowntimes([(at, sweep.previous_read_of(at)) for at in sorted(doubtful)])
-        nodes = (skipped | {node for _, node in suspects}) & (self._view.up - self._rounds.silent)
+        rounds = self._side_rounds()
+        nodes = (skipped | {node for _, node in suspects}) & (self._view.up - rounds.silent)
         able = {node for node in nodes if not members[node].is_known_to_lack(LEVEL_WITH_OUTAGES)}
-        replies = await self._rounds.fork().ask(dict.fromkeys(able, asked), Downtimes)
+        replies = await rounds.ask(dict.fromkeys(able, asked), Downtimes)
         if missing := able - replies.keys():  # A slow reply must not expire the cursor.
             self._rounds.silent |= missing
             raise self._no_majority()
