@@ -14,6 +14,7 @@ from dynamo_py.wire.client.finding import Find
 from dynamo_py.wire.client.transactions import Commit
 from dynamo_py.wire.client.values import Put, Scan
 from dynamo_py.wire.codec import decode_body  # This also declares all requests of clients.
+from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import DECLARED, NUMBERS, AboutKeys, Message, Traced
 
 
@@ -84,9 +85,18 @@ def completes_a_call(message: Message) -> bool:
 
 def is_repeatable(message: Message) -> bool:
     """Return whether a retry can apply ``message`` if its first attempt was lost on the way."""
-    if isinstance(message, Traced):
-        message = decode_body(message.number, message.body)
+    message = _untraced(message)
     return not (isinstance(message, Put) and message.data_type and not is_strong(message.key))
+
+
+def releases_a_lock(message: Message) -> bool:
+    """Return whether ``message`` deletes a lock's claim."""
+    put = _untraced(message)
+    return isinstance(put, Put) and put.key.startswith(LOCK_PREFIX) and put.value is None
+
+
+def _untraced(message: Message) -> Message:
+    return decode_body(message.number, message.body) if isinstance(message, Traced) else message
 
 
 def scope_of(message: Message) -> bytes:

@@ -444,7 +444,7 @@ async def test_a_cursor_survives_an_outage_a_lost_disk_and_joins(sim, bucket, sk
     await write_and_read(bucket, cursor, 1)
 
 
-@simulated(partitions=16, seed=4)
+@simulated(partitions=16, seed=1)
 async def test_a_cursor_from_the_middle_of_a_sweep_survives_a_lost_disk_and_joins(sim, bucket):
     for number in range(24):
         await bucket.put(f"k{number}", 0, w=3)

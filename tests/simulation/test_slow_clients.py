@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import permutations
 
 import pytest
@@ -306,5 +306,28 @@ def test_a_store_recovers_after_a_spike_of_three_times_the_bandwidth(call):
         unsent = [key for key, outcome in outcomes.items() if outcome == "not_applied"]
         assert len(unsent) > 50
         assert not any((await bucket.get_many(unsent)).values())
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_calls_for_an_arbiter_take_another_link_while_its_own_link_drains():
+    async def main(sim):
+        bucket, strong = sim.store.bucket("b"), sim.store.bucket("strong/b")
+        keys = [str(number) for number in range(12)]
+        await bucket.overwrite_many(dict.fromkeys(keys, bytes(5_000)))
+        sim.overlaps.throttle([("n1", USER)], 25_000)
+
+        async def get(key):
+            with suppress(DynamoError):
+                await bucket.get(key, timeout=2)
+
+        async with trio.open_nursery() as nursery:
+            for key in keys * 30:
+                nursery.start_soon(get, key)
+        await trio.sleep(3)
+        for key in keys:
+            await strong.overwrite(key, b"v", timeout=1)
+            await bucket.counter(f"count{key}").add(1, timeout=1)
+        assert await bucket.counter("count0").value() == 1
 
     Simulation(nodes=3, partitions=4).run(main)

@@ -36,6 +36,7 @@ from dynamo_py.errors import (
     QuorumNotMet,
     StorageError,
     WrongState,
+    stated_cause,
     with_final_outcome,
 )
 from dynamo_py.runtime.backoff import Backoff
@@ -46,7 +47,7 @@ from dynamo_py.wire.key_requests import BULK
 from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import DECLARED, Message
 from dynamo_py.wire.reasons.compat import has_cause, is_unknown_message, lacks_everywhere
-from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.kinds import BUSY_LINK, Cause
 
 COMMIT_FACTOR = 1.5
 """A commit or a snapshot gets this multiple of that time, because it takes several rounds."""
@@ -311,8 +312,10 @@ class Retrier:
             is_late = isinstance(failure, DeadlineExceeded) and self._is_only_slow(address)
             return is_late and _is_for_arbiter(message)
         self._pacing.record_rejection()
-        # Any other node would pass a request for an arbiter back to the busy node.
-        return _is_for_arbiter(message) or not self._retry_budget.take(now)
+        # Any other node would pass a request for an arbiter back to the busy node. That detour
+        # helps only if the node's link is busy.
+        is_node_busy = stated_cause(failure) != (Cause.BUSY, BUSY_LINK)
+        return (is_node_busy and _is_for_arbiter(message)) or not self._retry_budget.take(now)
 
     async def _back_off(
         self, last: DynamoError, wanted_s: float, timeout_s: float, deadline: float

@@ -44,9 +44,10 @@ A NAT may have forgotten an idle connection. A request that cannot be repeated t
 unsent until such a link has answered a probe, if its timeout allows that.
 
 After a spike, a slow link can be full of requests that have timed out, and retries keep it full. If
-a client's link has delivered only late replies for `BACKED_UP_S`, it therefore *drains*: it rejects
-new requests with a deadline until a probe has passed through the backlog, and counts late replies
-as progress. It does not hold these requests, because their callers may be cancelled meanwhile.
+a client's link has a backlog of `BACKED_UP_S` and delivers only late replies, it *drains*: it
+rejects new requests with a deadline until a probe has passed through the backlog, and counts late
+replies as progress. It does not hold these requests, because their callers may be cancelled
+meanwhile. The release of a lock passes, because it frees the lock even if its reply is late.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
@@ -96,10 +97,10 @@ from dynamo_py.wire.frames import (
     encode_replies,
     encode_requests,
 )
-from dynamo_py.wire.key_requests import is_repeatable
+from dynamo_py.wire.key_requests import is_repeatable, releases_a_lock
 from dynamo_py.wire.messages import DECLARED, Done, Failure, Message
 from dynamo_py.wire.reasons.compat import has_cause
-from dynamo_py.wire.reasons.kinds import Cause
+from dynamo_py.wire.reasons.kinds import BUSY_LINK, Cause
 
 FLUSH_BYTES = 4 * 1024
 """Once this many bytes are queued, they are sent without waiting for the end of the event loop's
@@ -143,7 +144,7 @@ IDLE_S = 5.0
 HELD_ROUND_TRIPS_MIN = 3
 """A request waits for a probe only if it has time for this many round trips, including a spare."""
 BACKED_UP_S = 1.0
-"""How long a link may deliver only late replies before it drains."""
+"""The backlog from which a link that delivers only late replies drains."""
 TOO_LATE = "the request arrived too late"
 """The error message for a request whose timeout expired before the receiver could read it."""
 
@@ -299,7 +300,9 @@ class LinkCore:
     _is_draining = False
     """Whether new requests are rejected until the pending probe ends."""
     _late_since_s = math.inf
-    """The time of the first late reply since the last timely one."""
+    """The time of the late reply from which the backlog is measured, or infinity."""
+    _backlog_end_id = 0
+    """The id of the first request that was sent after `_late_since_s`."""
     _receipt_due_s = math.inf
     _excess_bytes = 0
     """The size by which the latest large reply exceeds `FRAME_BYTES_MAX`. The send queue may exceed
@@ -375,10 +378,9 @@ class LinkCore:
         if the message is too large, or if the other side's release does not know the message.
         """
         now_s = self._monotonic()
-        if self._is_draining and until_s < math.inf:
-            on_reply(
-                admission.busy(f"the link to {self.connection.remote} is too slow for the load")
-            )
+        if self._is_draining and until_s < math.inf and not releases_a_lock(message):
+            busy = admission.busy(f"the link to {self.connection.remote} is too slow for the load")
+            on_reply(with_cause(busy, Cause.BUSY, BUSY_LINK))
             return
         is_held = False
         if now_s - self._answered_s > IDLE_S and self._owner.probe and not is_repeatable(message):
@@ -870,7 +872,7 @@ class LinkCore:
             if not frame.request_id:  # A receipt.
                 self._progress_s = self._monotonic()
             else:  # `sweep` has already failed its request.
-                self._note_late_reply()
+                self._note_late_reply(frame.request_id)
             return
         # Decode before removing the request, so that `close` still fails it if the reply is
         # invalid.
@@ -885,19 +887,23 @@ class LinkCore:
             if isinstance(answer, Overloaded) and self._is_behind_transfer(frame, answer):
                 answer = with_cause(answer, Cause.CROWDED_OUT)
         if is_late:
-            self._note_late_reply()
+            self._note_late_reply(frame.request_id)
         else:
             self._late_since_s = math.inf
         self._answer(frame.request_id, answer)
         for request_id in frame.other_ids:
             self._answer(request_id, answer)
 
-    def _note_late_reply(self) -> None:
-        """Start to drain the link if it has delivered only late replies for a while."""
+    def _note_late_reply(self, request_id: int) -> None:
+        """Start to drain the link if this reply shows a backlog, and no timely one has arrived."""
         now_s = self._monotonic()
-        self._late_since_s = min(self._late_since_s, now_s)
-        if self._owner.may_drain and now_s >= self._late_since_s + BACKED_UP_S:
+        if self._is_draining:
             self._progress_s = now_s  # The probe must not time out while the backlog moves.
+        elif self._late_since_s == math.inf or request_id >= self._backlog_end_id:
+            # The request is not known to be old. It may merely have had a short timeout.
+            self._late_since_s, self._backlog_end_id = now_s, self._next_id
+        elif self._owner.may_drain and now_s >= self._late_since_s + BACKED_UP_S:
+            self._progress_s = now_s
             self.probe()
             self._is_draining = self.is_probing
 

@@ -30,6 +30,10 @@ class Kind(StrEnum):
     """A line that is only shown to people."""
 
 
+BUSY_LINK = "link"
+"""A subject of `Cause.BUSY`."""
+
+
 class Cause(StrEnum):
     """The causes of errors that our own code treats differently from others of their class."""
 
@@ -40,7 +44,8 @@ class Cause(StrEnum):
     SLOW_LINK = auto()
     """The request has timed out while the replies of other nodes were arriving slowly."""
     BUSY = auto()
-    """The node has rejected the request because it has too much work."""
+    """The node has rejected the request because it has too much work. With the subject `BUSY_LINK`,
+    the client's own link to the node has rejected it."""
     ATTEMPT_NOT_FOUND = auto()
     """A quorum knows no earlier attempt of a retried change of a counter, set or map."""
     CROWDED_OUT = auto()

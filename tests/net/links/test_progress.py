@@ -15,6 +15,7 @@ from dynamo_py.wire.client.values import Fetched, Put, Quorum
 from dynamo_py.wire.codec import encode_body
 from dynamo_py.wire.frames import FRAME_BYTES_MAX, FrameDecoder
 from dynamo_py.wire.levels import LEVEL
+from dynamo_py.wire.locks import LOCK_PREFIX
 from dynamo_py.wire.messages import NUMBERS, Done, Traced
 
 LARGE = Fetched(bytes(100_000), 0, [], False, 0)
@@ -192,3 +193,28 @@ def test_a_link_with_only_late_replies_rejects_requests_until_a_probe_passes(has
     path.run(0.2)
     path.ask(ADD, until_s=0)
     assert [frame.number for frame in path.asked].count(NUMBERS[Put]) == 1 + has_timely_reply
+
+
+def test_late_replies_without_a_backlog_do_not_drain_a_link():
+    path = Path()
+    for _ in range(8):
+        path.client.request(Done(), wait_s=0.1, on_reply=lambda _: None)
+        path.run(0.4)
+        path.node.reply(path.asked.pop(), Done())
+        path.run(0.1)
+    path.ask(ADD, until_s=0)
+    assert [frame.number for frame in path.asked] == [NUMBERS[Put]]
+
+
+def test_a_draining_link_sends_the_release_of_a_lock():
+    path = Path()
+    for _ in range(2):
+        path.client.request(Done(), wait_s=0.1, on_reply=lambda _: None)
+    for _ in range(2):
+        path.run(1.2)
+        path.node.reply(path.asked.pop(0), Done())
+    path.run(0.1)
+    for claim in (b"renewed", None):
+        path.ask(Put(LOCK_PREFIX + b"k", claim, b"", bytes(16), 0, Quorum(), 0), until_s=0)
+    assert path.outcomes() == [Overloaded]
+    assert [frame.number for frame in path.asked] == [NUMBERS[GetRing], NUMBERS[Put]]
