@@ -1,4 +1,4 @@
-"""Recognizes records whose plain values may be wrong after a race. This module is pure.
+"""Recognizes records whose values may be wrong after a race. This module is pure.
 
 A record does not keep enough history to resolve these races, so readers only warn about them.
 """
@@ -11,7 +11,7 @@ from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.field_merge import members_of, merged_by_field
 from dynamo_py.causality.field_times import times_of
-from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling
 from dynamo_py.causality.write_ids import original_timestamp_of
 
@@ -50,8 +50,10 @@ def has_expiry_raced(record: Record, now_ms: int) -> bool:
     siblings = record.siblings
     if len(siblings) < 2 or not any(s.expires_ms and type(s) is not Sibling for s in siblings):
         return False
+    if any(map(data_type_of, siblings)):
+        return _has_outlived_version(record, now_ms)
     # At time 0, no value has expired. The values are in the order of their timestamps.
-    plain = [each for each in record.values(0) if not data_type_of(each)]
+    plain = record.values(0)
     if len(plain) < 2:
         return False
     # A sibling that was still alive at the newest write expires together with that write.
@@ -59,7 +61,24 @@ def has_expiry_raced(record: Record, now_ms: int) -> bool:
     return _has_cancelled_expire(plain) or _has_expired_edit(plain, alive)
 
 
-def _has_cancelled_expire(plain: list[Sibling]) -> bool:
+def _has_outlived_version(record: Record, now_ms: int) -> bool:
+    """Return whether a CRDT's version has expired, although another one was renewed in time."""
+    expired = [s for s in record.siblings if s.value is not None and not s.is_value_at(now_ms)]
+    return bool(expired) and any(
+        _ttl_set_at(old) < _ttl_set_at(alive) < timestamp_at(old.expires_ms)
+        for alive in record.values(now_ms)
+        # A counter's TTL is no renewal, because it starts a new time window.
+        if data_type_of(alive) != "counter" or not alive.expires_ms
+        for old in expired
+        if data_type_of(old) == data_type_of(alive) != ""
+    )
+
+
+def _ttl_set_at(version: Sibling) -> int:
+    return max(version.expiry_stamp.timestamp, version.expiry_origin.ttl_set_at)
+
+
+def _has_cancelled_expire(plain: Sequence[Sibling]) -> bool:
     """Return whether an unrelated write came between an `expire` and an edit that has its stamp."""
     writes = [(each.timestamp, each.expiry_origin.write_id) for each in plain]
     for edit, (edited_at, origin) in zip(plain, writes, strict=True):
@@ -72,7 +91,7 @@ def _has_cancelled_expire(plain: list[Sibling]) -> bool:
     return False
 
 
-def _has_expired_edit(plain: list[Sibling], alive: Sequence[Sibling]) -> bool:
+def _has_expired_edit(plain: Sequence[Sibling], alive: Sequence[Sibling]) -> bool:
     """Return whether a live object lacks a change that only an expired sibling has."""
     alive_dots = {each.dot for each in alive}
     expired = [each for each in plain if each.dot not in alive_dots]

@@ -133,3 +133,27 @@ async def test_readers_warn_if_an_edit_has_a_cancelled_expire(sim, eu, us, resol
         await trio.sleep(wait_s)
         assert await warns(near, "overwritten", caplog)
         assert not await warns(near, "updated", caplog)
+
+
+@pytest.mark.parametrize("renews_first", [False, True])
+@in_two_regions
+async def test_readers_warn_if_a_change_has_expired_beside_a_renewed_crdt(
+    sim, eu, us, renews_first, caplog
+):
+    await eu.admin.set_bucket("sliding", ttl=30)
+    await eu.bucket("b").set_of("set").add(1, ttl=30)
+    await eu.bucket("b").counter("counter").add(1, ttl=30)
+    await caught_up(sim)
+    sim.cut("us")
+    calls = [(us, 10, None, None), (eu, 100, 1000, NEVER)]
+    for store, amount, ttl, counter_ttl in reversed(calls) if renews_first else calls:
+        await store.bucket("b").set_of("set").add(amount, ttl=ttl)
+        await store.bucket("b").counter("counter").add(amount, ttl=counter_ttl)
+        await store.bucket("b").counter("window").add(amount, ttl=30)
+        await store.bucket("sliding").set_of("set").add(amount)
+        await trio.sleep(20)
+    sim.heal()
+    await caught_up(sim)
+    for name, key in ("b", "set"), ("b", "counter"), ("sliding", "set"):
+        assert await warns(us.bucket(name), key, caplog), (name, key)
+    assert not await warns(us.bucket("b"), "window", caplog)

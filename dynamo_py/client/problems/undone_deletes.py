@@ -18,7 +18,7 @@ UNDONE_DELETE = (
 )
 RACED_EXPIRY = (
     "a key has concurrent writes, and one of them may expire too early or has already expired:"
-    " check the value, and overwrite it with the intended ttl"
+    " check the value, and overwrite or change it with the intended ttl"
 )
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")
@@ -45,7 +45,7 @@ def warn_of_undone_delete(key: str | bytes, kind: str) -> None:
 
 
 def suspect_kind(record: Record, now_ms: int) -> str:
-    """Return a suspect CRDT's data type, the name of a plain value's race, or ""."""
+    """Return "restore", "expiry", "update" or a CRDT's data type for a suspect value, or ""."""
     if len(record.siblings) == 1 and type(record.siblings[0]) is Sibling:  # The usual case.
         return ""
     if has_restore_raced(record):
