@@ -92,11 +92,13 @@ async def warns(bucket, key, caplog):
 @in_two_regions
 async def test_readers_warn_only_of_the_object_whose_edit_has_expired(sim, eu, us, caplog):
     near, far = objects(eu, "b"), objects(us, "b")
-    keys = ("extended", "renewed", "rewritten", "expired")
+    keys = ("extended", "renewed", "rewritten", "expired", "session")
     for key in keys:
         await near.overwrite(key, {"far": 0, "near": 0}, ttl=20)
+    await near.expire("session", 20)
     await caught_up(sim)
     sim.cut("us")
+    await near.update("session", lambda old: old | {"near": 1}, ttl=1000)
     for key in keys:
         await far.update(key, lambda old: old | {"far": 1})
     await near.expire("extended", 1000)

@@ -18,7 +18,7 @@ UNDONE_DELETE = (
 )
 RACED_EXPIRY = (
     "a key has concurrent writes, and one of them may expire too early or has already expired:"
-    " check the value, and overwrite or change it with the intended ttl"
+    " check the value, and write it again with the intended ttl"
 )
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")

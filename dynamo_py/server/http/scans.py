@@ -88,7 +88,7 @@ async def scan_response(node: NodeApi, request: HttpRequest, bucket: bytes) -> H
     has_values = is_true(query, "values")
     limit = _limit_in(query)
     properties = view_of(node).buckets.properties_of_key(bucket)
-    show = partial(_item, properties) if has_values else None
+    show = partial(_item, bucket, properties) if has_values else None
     scan: Scanned
     warning = ""
     if query.keys().isdisjoint(_FIND_PARAMETERS):
@@ -213,7 +213,7 @@ async def _chunks(scan: Scanned, warning: str) -> AsyncIterator[bytes]:
 # --- items ----------------------------------------------------------------------------------------
 
 
-def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
+def _item(bucket: bytes, properties: BucketProperties, found: Found) -> dict[str, Any]:
     """Return the JSON item for one key.
 
     The item has a ``value``, or ``values`` if the key has siblings (a GET would return status 300).
@@ -221,7 +221,7 @@ def _item(properties: BucketProperties, found: Found) -> dict[str, Any]:
     key = text_of(found.key)
     # Present the record as the reply to a get, to show the same values as a GET would.
     reply = Fetched(found.record, found.now_ms, replied=[], degraded=False, primaries=0)
-    values = [json_value(value) for value in found_in(found.key, reply, properties).values]
+    values = list(map(json_value, found_in(bucket + found.key, reply, properties).values))
     return {"key": key, "value": values[0]} if len(values) == 1 else {"key": key, "values": values}
 
 

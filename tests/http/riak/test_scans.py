@@ -118,8 +118,9 @@ def test_gets_and_scans_count_for_the_host_of_their_client(node, ask, items):
 
 
 def test_a_scan_warns_of_a_suspect_value_as_a_get_does(node, items, monkeypatch, caplog):
-    node.store.bucket("sorted/orders").put("suspect", b"raced with a delete")
+    node.store.bucket("suspects").put("k", b"raced with a delete")
     monkeypatch.setattr("dynamo_py.server.http.riak.found.suspect_kind", lambda *_: "update")
     undone_deletes._logged.clear()
-    items(f"{ORDERS}?values=true")
+    items("/buckets/suspects/keys?values=true")
     assert undone_deletes.UNDONE_DELETE in caplog.text
+    assert caplog.records[-1].facts["key"] == "suspects/k"
