@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 import trio
 
-from dynamo_py import DeadlineExceeded, DynamoError, SomeFailed
+from dynamo_py import DeadlineExceeded, DynamoError, Overloaded, SomeFailed
 from dynamo_py.net.links import link
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.simulation import USER
@@ -310,7 +310,7 @@ def test_a_store_recovers_after_a_spike_of_three_times_the_bandwidth(call):
     Simulation(nodes=3, partitions=4).run(main)
 
 
-def test_calls_for_an_arbiter_take_another_link_while_its_own_link_drains():
+def test_only_small_calls_for_an_arbiter_take_another_link_while_its_own_link_drains():
     async def main(sim):
         bucket, strong = sim.store.bucket("b"), sim.store.bucket("strong/b")
         keys = [str(number) for number in range(12)]
@@ -329,5 +329,8 @@ def test_calls_for_an_arbiter_take_another_link_while_its_own_link_drains():
             await strong.overwrite(key, b"v", timeout=1)
             await bucket.counter(f"count{key}").add(1, timeout=1)
         assert await bucket.counter("count0").value() == 1
+        with pytest.raises(Overloaded, match="too slow for the load"):  # noqa: PT012
+            for key in keys:
+                await strong.overwrite(key, bytes(5_000), timeout=1)
 
     Simulation(nodes=3, partitions=4).run(main)

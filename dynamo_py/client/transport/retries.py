@@ -59,6 +59,9 @@ BUSY_PAUSE_SHARE_MAX = 0.1
 """Maximum average pause after a busy node's rejection, as a share of the timeout."""
 QUICK_RETRIES_PER_S = 20
 """Maximum rate at which a client takes rejected requests from a busy node straight to another."""
+DETOUR_BYTES_MAX = 512
+"""Maximum size of a value that goes to its arbiter through another node while the direct link
+drains. If all links share one bottleneck, larger values would refill them in turn."""
 UPLOAD_S_MAX = 120.0
 """Maximum timeout to which a `Patience` grows because its write has arrived too late."""
 SLOW_LINK_S = Patience(600)
@@ -314,8 +317,9 @@ class Retrier:
         self._pacing.record_rejection()
         # Any other node would pass a request for an arbiter back to the busy node. That detour
         # helps only if the node's link is busy.
-        is_node_busy = stated_cause(failure) != (Cause.BUSY, BUSY_LINK)
-        return (is_node_busy and _is_for_arbiter(message)) or not self._retry_budget.take(now)
+        is_link_busy = stated_cause(failure) == (Cause.BUSY, BUSY_LINK)
+        may_detour = is_link_busy and _value_bytes(message) <= DETOUR_BYTES_MAX
+        return (_is_for_arbiter(message) and not may_detour) or not self._retry_budget.take(now)
 
     async def _back_off(
         self, last: DynamoError, wanted_s: float, timeout_s: float, deadline: float

@@ -47,7 +47,7 @@ After a spike, a slow link can be full of requests that have timed out, and retr
 a client's link has a backlog of `BACKED_UP_S` and delivers only late replies, it *drains*: it
 rejects new requests with a deadline until a probe has passed through the backlog, and counts late
 replies as progress. It does not hold these requests, because their callers may be cancelled
-meanwhile. The release of a lock passes, because it frees the lock even if its reply is late.
+meanwhile. The release of a lock passes, because it works if only the replies are backed up.
 
 Invariant: each request's callback is called exactly once. That happens when the reply arrives, when
 `sweep` finds that the request has timed out, when the link is lost, or within `request` if the
