@@ -159,3 +159,21 @@ async def test_readers_warn_if_a_change_has_expired_beside_a_renewed_crdt(
     for name, key in ("b", "set"), ("b", "counter"), ("sliding", "set"):
         assert await warns(us.bucket(name), key, caplog), (name, key)
     assert not await warns(us.bucket("b"), "window", caplog)
+
+
+@in_regions({"eu": 1, "us": 1, "ap": 1}, replicas=1)
+async def test_a_raced_expiry_does_not_hide_an_undone_logout(sim, eu, us, ap, caplog):
+    bucket = eu.bucket("b")
+    await bucket.put("session", b"logged in")
+    await bucket.expire("session", 600)
+    await caught_up(sim)
+    sim.cut("us")
+    sim.cut("ap")
+    await bucket.delete("session")
+    await ap.bucket("b").overwrite("session", b"unrelated", ttl=5)
+    await trio.sleep(1)
+    await us.bucket("b").update("session", lambda _: b"still logged in")
+    sim.heal()
+    await caught_up(sim)
+    assert not await warns(bucket, "session", caplog)
+    assert undone_deletes.UNDONE_DELETE in caplog.text

@@ -50,8 +50,14 @@ def suspect_kind(record: Record, now_ms: int) -> str:
         return ""
     if has_restore_raced(record):
         return "restore"
-    if has_expiry_raced(record, now_ms):
-        return "expiry"
+    # An undone delete comes first, because the advice for a raced expiry would keep its contents.
+    if kind := _undeleted_kind(record, now_ms):
+        return kind
+    return "expiry" if has_expiry_raced(record, now_ms) else ""
+
+
+def _undeleted_kind(record: Record, now_ms: int) -> str:
+    """Return the kind of a value that may include deleted contents, or ""."""
     resets = merged_resets(record.siblings)
     has_tombstone = len(record.siblings) > 1 and any(s.value is None for s in record.siblings)
     if not (has_tombstone or resets.has_suspects):
