@@ -22,6 +22,7 @@ import pytest
 from certificates import new_authority, write_node
 from dyn_cli.dev.state import PORT_STEP
 from dyn_cli.main import run
+from dynamo_py.background.recovery.reporter import ProgressReporter
 from dynamo_py.errors import DynamoError, StorageError, WrongState
 from dynamo_py.net.security import node_security
 from dynamo_py.net.tcp.sockets import split_address
@@ -233,8 +234,18 @@ def test_nodes_of_two_authorities_connect_once_each_knows_both(
     joining.result(WAIT_S)
 
 
+@pytest.fixture(params=[True, False], ids=["reported", "unreported"])
+def is_reported(request, monkeypatch):
+    """Whether nodes report their progress, from which other nodes recognize a rollback."""
+    if not request.param:
+        monkeypatch.setattr(ProgressReporter, "report", lambda _: None)
+    return request.param
+
+
 @pytest.mark.slow
-def test_what_a_damaged_commit_log_has_lost_comes_from_the_others(pair, tmp_path, caplog):
+def test_what_a_damaged_commit_log_has_lost_comes_from_the_others(
+    is_reported, pair, tmp_path, caplog
+):
     pair.stop("n2")
     for log in (tmp_path / "n2").glob("store.sqlite3.log.*"):
         content = bytearray(log.read_bytes())
@@ -243,6 +254,9 @@ def test_what_a_damaged_commit_log_has_lost_comes_from_the_others(pair, tmp_path
             content[at : at + 2] = b"??"
             log.write_bytes(content)
     node = pair.start("n2")
+    found = node.store.bucket("b").get("k7", node="n2")
+    assert found.exists or found.degraded
+    assert is_reported or "rolled back" not in caplog.text
     wait_for(lambda: "commit log damaged" in caplog.text)
     assert run(["cluster", "wait", "--for", "sync"]) == 0
     wait_for(lambda: has_all(node, "n2"))
