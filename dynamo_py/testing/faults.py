@@ -25,7 +25,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 import trio
@@ -84,6 +84,14 @@ def _no_tasks(task: Callable[[], Awaitable[None]]) -> None:
     raise AssertionError("operator commands are run only while a fault schedule runs")
 
 
+class _Silence(NamedTuple):
+    """A period in which a host cannot report its store's progress to other nodes."""
+
+    sent_until_s: float
+    """The time up to which it had reported its writes when the period began."""
+    ended_s: float
+
+
 @dataclass(frozen=True, slots=True)
 class FaultInjector:
     """The state and helpers that all kinds of faults share for one simulated cluster."""
@@ -102,9 +110,8 @@ class FaultInjector:
     """Starts a background task that runs until the fault schedule ends, at most."""
     leaving: list[str] = field(default_factory=list)
     """The names of the hosts whose nodes are leaving or were declared dead."""
-    unheard_until_s: dict[str, float] = field(default_factory=dict)
-    """For each machine, the time until which it could receive writes but could not report its
-    progress to other nodes."""
+    silences: dict[str, _Silence] = field(default_factory=dict)
+    """The latest silence of each victim, by name."""
     admins: Mapping[str, Admin] = field(default_factory=dict)
     """The admin client in each region other than the first."""
     lost_regions: list[str] = field(default_factory=list)
@@ -131,20 +138,43 @@ class FaultInjector:
         least = REGION_NODES_MIN if len(self.regions) > 1 else NODES_MIN
         return sum(each.region == host.region for each in self.staying) > least
 
-    def has_reported(self, host: Host) -> bool:
-        """Return whether other nodes would detect that this host has lost an old write.
+    def reported_until_s(self, host: Host) -> float:
+        """Return the time before which other nodes would detect that this victim has lost a write.
 
-        A write is old after `outdated_s_min` seconds. Nodes detect its loss from the host's reports
-        of its store's progress. So the host must have been able to send reports for that long, and
-        another machine of its region must be running to remember them. If `outdated_s_min` is 0,
-        undetectable losses are allowed too.
+        They detect it from the host's reports of its store's progress. So the host must have been
+        able to report for `outdated_s_min` seconds after the write, and another machine of its
+        region must be running to remember the reports. If `outdated_s_min` is 0, undetectable
+        losses are allowed too.
         """
-        if not self.outdated_s_min:
-            return True
-        unheard_s = self.unheard_until_s.get(host.machine, -math.inf)
-        others = (each for each in self.members if not each.shares_machine(host))
-        has_peer = any(each.region == host.region for each in others)
-        return has_peer and unheard_s <= self.sim.now - self.outdated_s_min
+        if self.outdated_s_min and not any(each.is_member for each in self._peers_of(host)):
+            return -math.inf
+        return self._sent_until_s(host)
+
+    def note_silences(self) -> None:
+        """Record which victims cannot report. Call this after a fault has started or ended."""
+        for host in self.victims if self.outdated_s_min else ():
+            silence = self.silences.get(host.name)
+            if not self._can_report(host):
+                self.silences[host.name] = _Silence(self._sent_until_s(host), math.inf)
+            elif silence and silence.ended_s == math.inf:
+                self.silences[host.name] = silence._replace(ended_s=self.sim.now)
+
+    def _sent_until_s(self, host: Host) -> float:
+        old_s = self.sim.now - self.outdated_s_min
+        silence = self.silences.get(host.name)
+        return silence.sent_until_s if silence and silence.ended_s > old_s else old_s
+
+    def _can_report(self, host: Host) -> bool:
+        me, is_blocked = host.machine, self.sim.network.is_blocked
+        # Behind a one-way cut, it can form a quorum with nodes that do not get its reports.
+        if host.is_paused or any(is_blocked(me, n) and not is_blocked(n, me) for n in self.nodes):
+            return False
+        return any(not (p.is_paused or is_blocked(me, p.machine)) for p in self._peers_of(host))
+
+    def _peers_of(self, host: Host) -> list[Host]:
+        """Return the running hosts on the other machines of the host's region."""
+        running = (each for each in self.hosts if each.is_running and each.region == host.region)
+        return [each for each in running if not each.shares_machine(host)]
 
     @property
     def hosts(self) -> list[Host]:
@@ -270,10 +300,12 @@ class Fault:
     kind: FaultKind
     text: str
     course: Course
+    injector: FaultInjector
 
     def end(self) -> None:
         """End the fault."""
         next(self.course, None)
+        self.injector.note_silences()
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,9 +329,11 @@ class FaultKind:
     def __call__(self, injector: FaultInjector) -> Fault | None:
         course = self.begin(injector)
         try:
-            return Fault(self, next(course), course)
+            text = next(course)
         except (Impossible, StopIteration):
             return None
+        injector.note_silences()
+        return Fault(self, text, course, injector)
 
 
 KINDS: dict[str, FaultKind] = {}
@@ -350,11 +384,8 @@ def one_way(injector: FaultInjector) -> Course:
     others = [name for name in injector.nodes if name != source]
     targets = sorted(injector.random.sample(others, injector.random.randint(1, len(others))))
     heal = injector.sim.network.block((source, target) for target in targets)
-    # The node may still receive writes, but cannot report them (see `has_reported`).
-    injector.unheard_until_s[source] = math.inf
     yield f"one way: {source} does not reach {' '.join(targets)}"
     heal()
-    injector.unheard_until_s[source] = injector.sim.now
 
 
 @fault("isolation", ended="healed", excludes=COPY)
@@ -582,11 +613,11 @@ def damaged_store(injector: FaultInjector) -> Course:
 def rollback(injector: FaultInjector) -> Course:
     """Restart one node from an older snapshot of its disk.
 
-    The fault starts only if the other nodes can detect the rollback (see `has_reported`).
+    The fault starts only if the other nodes can detect the rollback (see `reported_until_s`).
     """
     host = injector.running(injector.victims)
-    copy = host.copy_outdated_since(injector.sim.now - injector.outdated_s_min)
-    if copy is None or not injector.has_reported(host):
+    copy = host.copy_outdated_since(injector.reported_until_s(host))
+    if copy is None:
         return
     text = injector.crash(host)
     host.roll_back(copy)
@@ -598,12 +629,12 @@ def rollback(injector: FaultInjector) -> Course:
 def lost_batch(injector: FaultInjector) -> Course:
     """Restart one node with a damaged batch in the middle of its commit log.
 
-    The fault starts only if the other nodes can detect the loss (see `has_reported`).
+    The fault starts only if the other nodes can detect the loss (see `reported_until_s`).
     """
     host = injector.running(injector.victims)
-    if not injector.has_reported(host):
+    since_s = injector.reported_until_s(host)
+    if since_s == -math.inf:
         return
-    since_s = injector.sim.now - injector.outdated_s_min
     text = injector.crash(host)
     number = host.lose_a_batch(injector.random, before_s=since_s)
     lost = "no batch was old enough" if number is None else f"batch {number} lost"

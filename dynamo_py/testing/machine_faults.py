@@ -97,6 +97,7 @@ class MachineFaults:
             with suppress(Impossible):
                 await MACHINE_KINDS[kind](self)
                 break
+        self._injector.note_silences()
         ended.set()
 
     # --- outages ----------------------------------------------------------------------------------
@@ -266,6 +267,7 @@ class MachineFaults:
 
     def _took_effect(self, text: str) -> None:
         self.count += 1
+        self._injector.note_silences()
         self._note(text)
 
     async def _last(self, text: str) -> None:

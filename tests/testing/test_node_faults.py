@@ -485,19 +485,26 @@ def test_a_disk_is_rolled_back_only_to_a_copy_outdated_for_long_enough():
     simulate(main)
 
 
-def test_a_disk_is_not_rolled_back_before_its_node_could_report_after_a_one_way_cut():
+@pytest.mark.parametrize("kind", ["pause", "sleep", "isolation", "one-way"])
+def test_a_disk_loses_only_the_writes_that_its_node_could_report(kind):
     async def main(sim):
-        injector = replace(injector_of(sim, outdated_s_min=3.0), sim=sim)
-        cut = faults.one_way(injector)
-        (host,) = (host for host in sim.hosts if not injector.has_reported(host))
-        injector = replace(injector, victims=(host,))
+        host = sim.host(2)
+        injector = FaultInjector(
+            sim, random.Random(1), CLIENTS, (host,), outdated_s_min=3.0, aim=lambda: [host]
+        )
+        await trio.sleep(10.0)
         host.copy_disk()
-        await put(sim)
-        await trio.sleep(5.0)
-        cut.end()
-        assert faults.rollback(injector) is faults.lost_batch(injector) is None
-        await trio.sleep(3.1)
-        assert injector.has_reported(host)
+        await put(sim, w="all")
+        reported_until_s = sim.now - 3.0
+        for _ in range(2):  # The pause between two silences is too short for a report.
+            silence = KINDS[kind](injector)
+            await trio.sleep(5.0)
+            assert injector.reported_until_s(host) == reported_until_s
+            silence.end()
+            await trio.sleep(2.9)
+        assert faults.rollback(injector) is None
+        await trio.sleep(0.2)
+        assert faults.rollback(injector).text.startswith("rolled back")
 
     simulate(main)
 

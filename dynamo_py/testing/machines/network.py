@@ -211,6 +211,11 @@ class Network:
         """
         return self._start_fault(_Fault(dict.fromkeys(pairs, 0.0), is_blocked=True))
 
+    def is_blocked(self, source: str, target: str) -> bool:
+        """Return whether a fault blocks the traffic from ``source`` to ``target``."""
+        route = self._routes.get((source, target))
+        return route is not None and route.is_blocked
+
     def slow(self, delays_s: Mapping[Pair, float]) -> Callable[[], None]:
         """Add a delay to each (source, target) direction. Return a function that removes the
         delays.
