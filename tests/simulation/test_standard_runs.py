@@ -200,6 +200,12 @@ def test_machines_with_many_nodes_break_no_promise():
     assert report.machine_faults >= 3
 
 
+@pytest.mark.long
+def test_a_node_that_expects_a_token_in_vain_becomes_ready():
+    report = run_standard(StandardRun(260070, duration_s=12.0, topology="machines"))
+    assert report.violations == ()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [20, 22])
 def test_all_keys_stay_available_if_one_machine_fails(seed):
