@@ -1,5 +1,5 @@
 # Run `make` without arguments to list the targets. Each target installs its own dependencies into
-# .venv from the hashed requirements files, so you need only Python 3.11 or newer and make.
+# .venv from the hashed requirements files, so you need only Python 3.14 or newer and make.
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
@@ -42,8 +42,8 @@ LOWEST_INSTALL := $(BIN)/python -m pip --python $(LOWEST)/bin/python install -qq
 
 # One interpreter for each installed version. The search takes seconds, so it runs on first use.
 PYTHONS = $(eval PYTHONS := $$(shell tools/fastest-python each))$(PYTHONS)
-# The newest of them for which the lowest versions have wheels.
-PYTHON_FOR_LOWEST = $(lastword $(filter %/python3.11 %/python3.12,$(PYTHONS)))
+# The one for which the lowest versions have wheels.
+PYTHON_FOR_LOWEST = $(filter %/python3.14,$(PYTHONS))
 VENV_PYTHON = $(shell $(BIN)/python -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
 # Makes `test-pythons` skip the Pythons with which `test` and `test-lowest` test the client.
 EACH_PYTHON_ONCE = PYTHON_FOR_LOWEST=$(PYTHON_FOR_LOWEST) \
@@ -151,7 +151,7 @@ endif
 test-lowest: $(BIN)/python ## test the client with the lowest allowed dependency versions
 	+@$(call with-lowest,test-lowest-client)
 
-test-pythons: ## run the interpreter-dependent tests with every installed Python from 3.11 on
+test-pythons: ## run the interpreter-dependent tests with every installed Python from 3.14 on
 	+@$(call with-each-python,test-client)
 
 test-client: $(TEST_READY)
@@ -181,7 +181,7 @@ with-each-python = $(foreach python,$(PYTHONS), \
 
 # Makes a target that uses the environment with the lowest versions.
 with-lowest = $(if $(PYTHON_FOR_LOWEST),$(MAKE) LOWEST_PYTHON=$(PYTHON_FOR_LOWEST) $(1), \
-	echo "The lowest versions of the dependencies are tested only with Python 3.11 or 3.12")
+	echo "The lowest versions of the dependencies are tested only with Python 3.14")
 
 check: lint types imports ## run the linters, the type checker and the import rules
 
@@ -243,7 +243,7 @@ sim-mutants: $(RUN_READY) ## count the seeds that find each planted bug: COUNT=
 	@$(BIN)/python -m studies.mutants --count $(or $(COUNT),40)
 
 # The extras' files are constrained by the others, so that all of them fit into one environment.
-LOCK = uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header $(OPTIONS)
+LOCK = uv pip compile --quiet --universal --python-version 3.14 --generate-hashes --no-header $(OPTIONS)
 BESIDE_DEV := -c requirements/runtime.txt -c requirements/dev.txt
 
 lock: ## regenerate the hashed requirements files (needs uv): OPTIONS=--upgrade
@@ -297,7 +297,7 @@ tests: $(TEST_READY)
 # Recreates the environment if it is incomplete, or if its Python interpreter no longer exists.
 $(BIN)/python:
 	@python="$(PYTHON)"; \
-	test -n "$$python" || { echo "make: no Python >= 3.11 with venv found:" \
+	test -n "$$python" || { echo "make: no Python 3.14 or 3.15 with venv found:" \
 		"install one, or say make PYTHON=/path/to/python3" >&2; exit 1; }; \
 	echo "Setting up $(VENV) with $$python"; \
 	"$$python" -m venv --clear $(VENV)

@@ -1,25 +1,15 @@
 """The type variables of the generic classes, such as ``Bucket[User]``.
 
-They default to `Any`, so that a bare ``Bucket`` or ``Fetched`` remains a complete annotation. Only
-type checkers see the default, because `typing.TypeVar` accepts none before Python 3.13.
+They default to `Any`, so that a bare ``Bucket`` or ``Fetched`` remains a complete annotation.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Never, Protocol, final
+from typing import Any, Never, Protocol, TypeVar, final
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVar
-
-    V = TypeVar("V", default=Any)
-    V_co = TypeVar("V_co", covariant=True, default=Any)
-    Nothing = TypeVar("Nothing", default=Never)
-else:
-    from typing import TypeVar
-
-    V = TypeVar("V")
-    V_co = TypeVar("V_co", covariant=True)
-    Nothing = TypeVar("Nothing")
+V = TypeVar("V", default=Any)
+V_co = TypeVar("V_co", covariant=True, default=Any)
+Nothing = TypeVar("Nothing", default=Never)
 
 
 class Deletes(Protocol[V_co]):

@@ -9,7 +9,7 @@ import pytest
 
 SYSTEMS = {
     "import os; os.name = 'nt'": "needs Linux or macOS",
-    "import sys; sys.version_info = (3, 10, 9)": "needs Python 3.11 or newer, and ",
+    "import sys; sys.version_info = (3, 13, 9)": "needs Python 3.14 or newer, and ",
 }
 
 

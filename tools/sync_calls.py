@@ -186,6 +186,8 @@ def _method(
     elif result.partition("[")[0] in STARTED:
         yield f"        started = {_wrapped(result, call)}"
         yield "        started.start()\n        return started\n"
+    elif is_overloaded and isinstance(node, ast.AsyncFunctionDef):
+        yield f"        result: {result} = {_wrapped(result, call)}\n        return result\n"
     else:
         yield f"        return {_wrapped(result, call)}\n"
 

@@ -118,7 +118,8 @@ def is_intact(place: BackupPlace, file: BackupFile) -> bool:
     """Return whether the file exists and its content matches its recorded checksum."""
     try:
         with place.open(file.name) as opened:
-            return file_digest(opened, "sha256").hexdigest() == file.sha256  # type: ignore[arg-type]
+            digest: str = file_digest(opened, "sha256").hexdigest()  # type: ignore[call-overload]
+            return digest == file.sha256
     except FileNotFoundError:
         return False
 

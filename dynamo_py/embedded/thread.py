@@ -63,7 +63,6 @@ class NodeThread:
         self._ending = trio.Event()
         """Tells a running node to shut down."""
         self._ended = InterruptibleEvent()
-        """Before Python 3.13, a thread counts as ended once Ctrl-C has interrupted its `join`."""
         # This channel carries the node's end of each new socket pair to its listener.
         self._arrived, self._arriving = trio.open_memory_channel[socket.socket](math.inf)
         # Other threads need the new event loop's token to call into it, so wait for that.

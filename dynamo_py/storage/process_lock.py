@@ -23,7 +23,7 @@ from dynamo_py.runtime.process_id import process_id
 
 _PROT_NONE = 0
 _DONT_FORK = 10
-"""Linux's ``MADV_DONTFORK``. The `mmap` module defines it only in Python 3.13 and later."""
+"""Linux's ``MADV_DONTFORK``. The `mmap` module lacks it on other systems."""
 _FAILED = ctypes.c_void_p(-1).value
 
 _descriptors: set[int] = set()

@@ -999,7 +999,8 @@ class Transaction:
         Raises `UnreadableValue` if the key holds a counter, a set or a map.
         """
         call: Callable[..., Any] = self._calls.read
-        return self._runner.run(call(original(bucket), key, default))
+        result: Any = self._runner.run(call(original(bucket), key, default))
+        return result
 
     @overload
     def read_many(
@@ -1012,7 +1013,8 @@ class Transaction:
     def read_many(self, bucket: Bucket, keys: Iterable[K], default: Any = None) -> dict[K, Any]:
         """Like `read`, but read several keys concurrently. Returns a dict in their order."""
         call: Callable[..., Any] = self._calls.read_many
-        return self._runner.run(call(original(bucket), keys, default))
+        result: dict[K, Any] = self._runner.run(call(original(bucket), keys, default))
+        return result
 
     def write(self, bucket: Bucket[V], key: Key, value: V, *, ttl: TtlLike = None) -> None:
         """Replace the value of ``key`` when the transaction commits. This sends no request.
@@ -1542,7 +1544,8 @@ class Bucket(Generic[V]):
         error's ``outcome`` is ``"unknown"``, the change may have been applied.
         """
         call: Callable[..., Any] = self._calls.update
-        return self._runner.run(call(key, change, resolve, ttl=ttl, timeout=timeout))
+        result: Updated = self._runner.run(call(key, change, resolve, ttl=ttl, timeout=timeout))
+        return result
 
     def expire(self, key: Key, ttl: TtlLike, *, timeout: float = DEFAULT_S) -> bool:
         """Make ``key`` expire ``ttl`` seconds from now, or never if ``ttl`` is `NEVER` or None.

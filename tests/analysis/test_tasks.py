@@ -5,14 +5,14 @@ from __future__ import annotations
 import pickle
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
-from typing import Any, NewType
+from typing import Any, NewType, TypeAliasType
 
 import msgspec
 import pyarrow as pa
 import pydantic
 import pydantic.v1
 import pytest
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from dynamo_py import InvalidRequest, sync
 from dynamo_py.analysis.tasks import TableWriter

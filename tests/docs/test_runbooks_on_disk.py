@@ -96,6 +96,7 @@ class Nodes:
             ) as reply:
                 return reply.status
         except urllib.error.HTTPError as error:
+            error.close()
             return error.code
         except OSError:
             return 0

@@ -50,6 +50,6 @@ def test_mypy_accepts_the_programs(tmp_path):
 @pytest.mark.long
 @pytest.mark.skipif(not find_spec("basedpyright"), reason="`make test-long` installs pyright")
 def test_pyright_accepts_the_programs(tmp_path):
-    settings = {"typeCheckingMode": "standard", "extraPaths": SOURCES, "pythonVersion": "3.11"}
+    settings = {"typeCheckingMode": "standard", "extraPaths": SOURCES, "pythonVersion": "3.14"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
     check(tmp_path, "basedpyright", "--pythonpath", sys.executable)

@@ -73,7 +73,7 @@ def test_a_burst_of_handshakes_gets_no_alert(tmp_path, monkeypatch):
     hellos = [ssl.MemoryBIO() for _ in range(20)]
     for hello in hellos:
         with suppress(ssl.SSLWantReadError):
-            context.wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+            context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="n1").do_handshake()
     options = {"data_dir": tmp_path / "n", "http_listen": "127.0.0.1:0", "partitions": 4}
     with (
         sync.open_node(security={"directory": str(files)}, **options) as node,

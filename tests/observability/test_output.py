@@ -126,7 +126,8 @@ if child:
 
 
 def test_a_process_and_its_fork_write_each_line_once_before_they_end():
-    done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True)
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", SCRIPT]  # For the fork.
+    done = subprocess.run(command, capture_output=True, text=True)
     assert done.stdout == "first line\nat the end"
     assert sorted(done.stderr.splitlines()) == ["child", "parent"]
 

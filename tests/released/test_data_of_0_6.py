@@ -67,7 +67,6 @@ def archive(tmp_path_factory):
     """The unpacked archive, which no test may change."""
     folder = tmp_path_factory.mktemp("release-0.6")
     with tarfile.open(Path(__file__).with_name("cacc56d0-data.tar.xz")) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Since Python 3.11.4.
         packed.extractall(folder)
     return folder
 

@@ -45,6 +45,8 @@ def is_callable_as_before(before: list[str] | None, now: list[str] | None) -> bo
     """Whether every call that fitted ``before`` fits ``now`` too."""
     if before is None or now is None:
         return before == now
+    if "*boundary=" in before:  # An enum, whose signature depends on the version of Python.
+        return now == ["**values"]
     positional = [name for name in before if not name.startswith("*")]
     by_name = {name.strip("*=") for name in before}
     added = [name for name in now if name.strip("*=") not in by_name]

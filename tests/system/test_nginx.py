@@ -5,7 +5,6 @@ The block keeps its addresses and ports, because everything runs in a new networ
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import re
@@ -36,7 +35,6 @@ NAME, NODE_NAME, NODE_PORT = "db.example.com", "n1.example.com", 7702
 NODE_ADDRESSES = ("10.0.0.1", "10.0.0.2")
 USER, PASSWORD = "ann", "correct horse battery"
 LOGIN = {"Authorization": f"Basic {b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"}
-CLONE_NEWNET = 0x40000000
 
 # Like Debian's file, this one turns on gzip. `{other}` can be another site on the same port.
 MAIN_FILE = """daemon off; master_process off; pid nginx.pid; error_log stderr notice; events {{}}
@@ -67,15 +65,14 @@ def private_network() -> Iterator[None]:
 
     The kernel removes the namespace when the last of them has left it.
     """
-    libc = ctypes.CDLL(None, use_errno=True)  # Python 3.11 has no `os.unshare`.
     with Path("/proc/thread-self/ns/net").open("rb") as former:
-        assert libc.unshare(CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
+        os.unshare(os.CLONE_NEWNET)
         try:
             commands = ["link set lo up", *(f"address add {ip} dev lo" for ip in NODE_ADDRESSES)]
             subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
             yield
         finally:
-            assert libc.setns(former.fileno(), CLONE_NEWNET) == 0
+            os.setns(former, os.CLONE_NEWNET)
 
 
 @contextmanager

@@ -34,7 +34,7 @@ def _check_system() -> None:
 
     On a supported system this imports nothing, so that `dynamo_py` is loaded only when needed.
     """
-    if os.name != "posix" or sys.version_info < (3, 11):
+    if os.name != "posix" or sys.version_info < (3, 14):
         try:
             # On such a system, this import fails with an error that says what is unsupported.
             import dynamo_py  # noqa: F401

@@ -87,7 +87,7 @@ class _LogReporter:
         self._cluster = cluster
 
     @pytest.hookimpl(hookwrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, Any, None]:
+    def pytest_runtest_makereport(self) -> Generator[None, Any]:
         """Wrap pytest's hook. The ``yield`` lets pytest build the report, and receives it."""
         report = (yield).get_result()
         if report.failed:

@@ -83,9 +83,6 @@ class Call:
         time has to be computed again."""
         self.is_simple = is_simple
         """Whether the call always waits for all of its outstanding replies together."""
-        # Python 3.11 can run a finalizer in the middle of `set` or `reset`. If the finalizer makes
-        # a call too, Python frees the variables that it is still reading, unless a copy has them.
-        _variables = copy_context()
         self._outer = current_call.set(self)
 
     def may_share(self, message: Message) -> bool:
@@ -507,7 +504,7 @@ class Pool:
         # Dial in the background, unless a dial is running or backing off after a failure.
         if not (destination.is_dialing or destination.pause_s):
             thread = self._start_redial(address, destination)
-            # Python 3.12 starts no thread while the program exits.
+            # No thread can be started if the process has reached a limit.
             if thread is None and not self._has_working_link(others):
                 return self.dial(address, wait_s, ends_s=self.monotonic() + wait_s)
         raise no_connection(address, destination.reason or "connecting")

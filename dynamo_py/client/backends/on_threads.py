@@ -28,7 +28,7 @@ from contextlib import closing, nullcontext, suppress
 from functools import partial
 from inspect import isasyncgen, iscoroutine, isgenerator
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from dynamo_py.client.backends.blocking_links import Call, Pool, current_call
 from dynamo_py.client.backends.blocking_sockets import Connect, LookUp, connect_tcp, look_up
@@ -257,7 +257,8 @@ class ThreadRuntime:
     def run_within(self, timeout_s: float, task: Coroutine[Any, Any, T]) -> T:
         """Run a call like `run`, but raise `TimeoutError` if it takes longer than ``timeout_s``."""
         end = Moment(self.monotonic, self.monotonic() + timeout_s, self._pool.closing)
-        return self.run(run_until(task, end), is_simple=False)
+        # A generator-based coroutine has all the methods that `run` needs.
+        return self.run(cast("Coroutine[Any, Any, T]", run_until(task, end)), is_simple=False)
 
     def close(self) -> None:
         """Close all connections. Safe to call more than once, and from any thread."""

@@ -96,7 +96,7 @@ class _Any(Wait):
 
 
 @coroutine
-def wait_for(wait: Wait) -> Generator[Wait, None, None]:
+def wait_for(wait: Wait) -> Generator[Wait]:
     while not wait.is_over():
         yield wait
 
@@ -119,7 +119,7 @@ def run_until(task: Coroutine[Wait, None, T], moment: Moment) -> Generator[Wait,
 
 
 @coroutine
-def run_all(tasks: list[Coroutine[Wait, None, None]]) -> Generator[Wait, None, None]:
+def run_all(tasks: list[Coroutine[Wait, None, None]]) -> Generator[Wait]:
     """Run the tasks interleaved until all have finished.
 
     The first exception closes the other tasks, and is raised.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Any, Generic
 
 from msgspec.structs import astuple
 
@@ -101,7 +101,8 @@ class Changes(Generic[V_co]):
         except DynamoError as error:
             self._on_failure(error)
             raise
-        fields = (*astuple(fetched), found.cursor)  # A `Change` is a `Fetched` with a cursor.
+        # A `Change` is a `Fetched` with a cursor.
+        fields: tuple[Any, ...] = (*astuple(fetched), found.cursor)
         return Change(*fields)
 
     if not TYPE_CHECKING:

@@ -53,7 +53,7 @@ class PendingReply(Protocol):
         """Store the reply, and wake the caller."""
         ...
 
-    async def wait(self) -> Message:
+    def wait(self) -> Awaitable[Message]:
         """Wait for the reply and return it. If the reply is an error, raise it."""
         ...
 

@@ -6,7 +6,6 @@ Dask and Ray send such classes by value, with cloudpickle. A plain copy is not e
 - An annotation that is a string refers to a name that exists only in the script.
 - A dataclass marks a field without a default with an object whose identity matters.
 - A copy of a msgspec struct has no fields, because they are fixed when the class is created.
-- Python 3.11 does not record the bases of an inherited TypedDict, which cloudpickle needs.
 - Unpickling one of pydantic's decorators in a plain class ends in an infinite recursion.
 """
 
@@ -22,7 +21,7 @@ import types
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Any, TypedDict, get_type_hints, is_typeddict
+from typing import Any, get_type_hints
 
 import msgspec
 
@@ -72,8 +71,6 @@ def prepare_classes(model: object) -> None:
         # The classes of a script or a notebook belong to the module ``__main__``.
         if kind.__module__ == "__main__" and not is_compiled:
             _resolve_annotations(kind)
-            if is_typeddict(kind) and "__orig_bases__" not in vars(kind):
-                kind.__orig_bases__ = (TypedDict,)  # It already has the fields of its bases.
         # Tell pickle how to rebuild pydantic's decorators, which it would otherwise unpickle in an
         # infinite recursion.
         for each in vars(kind).values():

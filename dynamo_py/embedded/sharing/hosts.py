@@ -6,7 +6,7 @@ A thread is the normal place. A subprocess is used in three cases:
   and root never writes to a path that the user controls.
 - C code has forked this process while the node was running. SQLite's state for the store's file was
   then copied in use, and opening the file again in this process could corrupt it.
-- No thread can be started, as in the exit handlers of Python 3.12.
+- No thread can be started, because the process has reached a limit.
 """
 
 from __future__ import annotations
@@ -68,7 +68,6 @@ class OwnerThread:
         check_node_thread()
         self.has_served = False
         self._ended = InterruptibleEvent()
-        """Before Python 3.13, a thread counts as ended once Ctrl-C has interrupted its `join`."""
         self._decision: dict[str, bool] = {}
         """Whether the node runs. `_run` or `cancel` decides that, whichever is called first."""
         self._failure: Exception | None = None

@@ -122,7 +122,7 @@ async def in_thread(work: Callable[[], T]) -> T:
             trio.lowlevel.start_thread_soon(work, deliver)
     except (RuntimeError, MemoryError) as error:
         # No thread can be started, and a commit might wait for one forever. So run the work in the
-        # event loop, even though that delays requests. In Python 3.12, this is normal at exit.
+        # event loop, even though that delays requests.
         if threading.main_thread().is_alive():
             log.warning(explanation(error) or str(error))
         deliver(outcome.capture(work))

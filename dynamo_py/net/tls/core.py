@@ -14,9 +14,7 @@ that says how to fix the problem.
 
 from __future__ import annotations
 
-import _ssl
 import ssl
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -137,11 +135,7 @@ class TlsSession:
 
         The list is empty if the other side presented no certificate.
         """
-        if sys.version_info >= (3, 13):
-            return self._object.get_verified_chain()
-        # Before Python 3.13, the method exists only on the private object.
-        chain = self._object._sslobj.get_verified_chain()  # type: ignore[attr-defined]
-        return [each.public_bytes(_ssl.ENCODING_DER) for each in chain or ()]
+        return self._object.get_verified_chain()
 
     # --- data ------------------------------------------------------------------------------------
 

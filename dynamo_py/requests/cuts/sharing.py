@@ -192,11 +192,11 @@ class SnapshotQueue:
         if len(sharers) >= self._holders_max:
             self._holders_max = min(HOLDERS_MAX, self._holders_max + HOLDERS_STEP)
         user = sharers[0].user
-        outcomes: Sequence[TakenCut | DynamoError]
+        outcomes: list[TakenCut | DynamoError] = []
         try:
-            outcomes = await self._cuts.take_shared(user, [each.prefixes for each in sharers])
+            outcomes += await self._cuts.take_shared(user, [each.prefixes for each in sharers])
         except DynamoError as error:
-            outcomes = [without_frames(error)] * len(sharers)
+            outcomes += [without_frames(error)] * len(sharers)
         for each, outcome in zip(sharers, outcomes, strict=True):
             each.end(outcome)
             if each not in self._waiting and isinstance(outcome, TakenCut):

@@ -417,7 +417,6 @@ class SqliteTables:
         is_suspect = space is Space.RECORDS and partition in self.suspect_partitions
         # Reading a large neighbour is slow, so do that only in a partition with known damage.
         size_max = math.inf if is_suspect else NEIGHBOUR_BYTES_MAX
-        # Early releases of Python 3.12 warn about numbered parameters, so each side gets its own.
         # The sqlite3 module binds a bytearray much faster than bytes.
         sides = size_max, partition, bytearray(end or key), size_max, partition, bytearray(key)
         rows = self._reader.rows(NEIGHBOURS[space], sides)

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import count
 
-from dynamo_py.client.results import Context, Stored
+from dynamo_py.client.results import Context, Stored, Updated
 from dynamo_py.config import BY_FIELD
 from dynamo_py.testing.checkers import Checker
 from dynamo_py.testing.checkers.fields import FieldEdit, check_fields
@@ -69,7 +69,7 @@ class FieldEdits(Workload):
         forms = self._forms[key]
         way = client.random.choice(("update", "new form", "any form"))
         if way == "update":
-            updated = await bucket.update(key, change, timeout=TIMEOUT_S)
+            updated: Updated = await bucket.update(key, change, timeout=TIMEOUT_S)
             forms.append((updated.value, updated.context))
             return updated
         if way == "new form" or not forms:

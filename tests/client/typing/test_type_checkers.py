@@ -43,7 +43,7 @@ def test_mypy_reports_every_mistake_and_nothing_else():
 
 @pytest.mark.skipif(not find_spec("basedpyright"), reason="`make test-long` installs pyright")
 def test_pyright_reports_every_mistake_and_nothing_else(tmp_path):
-    settings = {"typeCheckingMode": "standard", "extraPaths": [str(ROOT)], "pythonVersion": "3.11"}
+    settings = {"typeCheckingMode": "standard", "extraPaths": [str(ROOT)], "pythonVersion": "3.14"}
     (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
     options = ["--outputjson", "--project", tmp_path, "--pythonpath", sys.executable]
     output = output_of("basedpyright", *options, *PROGRAMS)

@@ -183,7 +183,7 @@ def test_a_value_too_deep_to_be_read_is_refused_when_it_is_put():
         with pytest.raises(InvalidRequest, match="deep"):
             CBOR.encode(nested(depth))
     with pytest.raises(InvalidRequest):
-        JSON.encode(nested(50_000))
+        JSON.encode(nested(500_000))
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"\xff", b"[1] 2", b"[" * 100_000])

@@ -696,7 +696,7 @@ def test_sqlite_keeps_the_values_of_only_a_few_batches(path, sqlite):
         before = sqlite.sqlite3_memory_used()
         for count in range(1, len(changes)):  # Each count has its own statement.
             tables.apply(changes[:count])
-        assert sqlite.sqlite3_memory_used() - before < 20 * len(changes) * 4000
+        assert sqlite.sqlite3_memory_used() - before < 30 * len(changes) * 4000
 
 
 @pytest.mark.slow

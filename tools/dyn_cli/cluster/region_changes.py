@@ -100,7 +100,8 @@ async def _remove_own_region(store: Store, name: str, show: Show, *, force: bool
         addresses = [node.address for node in nodes if node.name in other.nodes and node.address]
         try:
             if addresses:
-                async with connect(*addresses, **options | {"region": other.name}) as remote:
+                options["region"] = other.name
+                async with connect(*addresses, **options) as remote:
                     await _wait_until_gone(remote, name, show)
                     return changed.done
         except NodeUnavailable as error:

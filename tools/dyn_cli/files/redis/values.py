@@ -186,9 +186,10 @@ class ValueReader:
         fields = {
             name: value[::2] for name, value in hashes.items() if isinstance(value, list) and value
         }
-        replies = self._link.ask(
-            *(("HPTTL", name, "FIELDS", len(each), *each) for name, each in fields.items())
-        )
+        commands: list[tuple[Any, ...]] = [
+            ("HPTTL", name, "FIELDS", len(each), *each) for name, each in fields.items()
+        ]
+        replies = self._link.ask(*commands)
         if any(isinstance(each, ErrorReply) and "unknown command" in each.text for each in replies):
             self._has_field_ttls = False
             return {}
