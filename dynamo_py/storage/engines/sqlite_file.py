@@ -162,9 +162,11 @@ def _connect(path: Path, *, mode: str, statements_cached: int) -> LockKeepingCon
     )
     try:
         _limit_cache(connection)  # This reads the schema.
-    except UnicodeDecodeError as error:  # SQLite's message quotes the damaged text.
+    except BaseException as error:
         connection.close()
-        raise DamagedStore(f"{path} is damaged: check its disk (malformed schema)") from error
+        if isinstance(error, UnicodeDecodeError):  # SQLite's message quotes the damaged text.
+            raise DamagedStore(f"{path} is damaged: check its disk (malformed schema)") from error
+        raise
     return connection
 
 
