@@ -38,7 +38,7 @@ MISSING = {
 # pthread_setname_np exists on macOS, but with other arguments, which trio would pass to Linux.
 MISSING_FROM_LIBC = ("prctl", "mallopt", "malloc_trim", "sigtimedwait", "pthread_setname_np")
 
-_fsync, _fcntl, _spawn, _symbol = os.fsync, fcntl.fcntl, os.posix_spawn, ctypes.CDLL.__getitem__
+_fsync, _fcntl, _symbol = os.fsync, fcntl.fcntl, ctypes.CDLL.__getitem__
 _getrlimit, _setrlimit, _socketpair = resource.getrlimit, resource.setrlimit, socket.socketpair
 _getpriority = os.getpriority
 
@@ -68,12 +68,6 @@ def setrlimit(limit, values):
         hard = _getrlimit(limit)[1]
         values = min(values[0], hard), hard
     _setrlimit(limit, values)
-
-
-def posix_spawn(*arguments, setsid=False, **options):
-    if setsid:
-        raise NotImplementedError("posix_spawn: setsid unavailable on this platform")
-    return _spawn(*arguments, **options)
 
 
 def symbol(library, name):
@@ -110,7 +104,7 @@ for name in {"selectors", "tempfile"} & sys.modules.keys():
     reload(sys.modules[name])  # The imports above have let it choose facilities of Linux.
 fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, fcntl_with_full_sync
 os.fsync = lambda file: _record_sync("fsync", file)
-os.posix_spawn, os.getpriority = posix_spawn, getpriority
+os.getpriority = getpriority
 resource.getrlimit, resource.setrlimit = getrlimit, setrlimit
 ctypes.CDLL.__getitem__ = symbol
 socket.socketpair = socketpair

@@ -12,7 +12,6 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import partial
 from pathlib import Path
 
 import trio
@@ -36,28 +35,21 @@ class ProcessState(Enum):
 def spawn(arguments: Sequence[str], *, log: Path) -> ProcessEntry:
     """Start a program in a session of its own, and append its output to ``log``."""
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-    no_input = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     try:
         with suppress(OSError):  # Earlier releases created logs that all users can read.
             restrict_to_owner(output)
-        start = partial(
-            os.posix_spawn,
-            arguments[0],
-            list(arguments),
-            os.environ,
-            file_actions=[
-                (os.POSIX_SPAWN_DUP2, no_input, 0),
-                (os.POSIX_SPAWN_DUP2, output, 1),
-                (os.POSIX_SPAWN_DUP2, output, 2),
-            ],
+        # Many builds of Python cannot start a session with `os.posix_spawn`.
+        process = subprocess.Popen(
+            arguments,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
         )
-        try:
-            pid = start(setsid=True)
-        except NotImplementedError:  # Python was built for a macOS older than 10.15.
-            pid = start(setpgroup=0)  # This also keeps Ctrl-C from reaching the process.
     finally:
         os.close(output)
-        os.close(no_input)
+    process.returncode = 0  # It outlives this object, which would otherwise warn and reap it.
+    pid = process.pid
     # If the process has already exited, the empty start time will never match a live process.
     _, started = _look_up(pid) or ("", "")
     return ProcessEntry(pid, started)
