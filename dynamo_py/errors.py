@@ -14,7 +14,7 @@ Every error has two attributes that help a caller decide whether to retry:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal
 
 import msgspec
 
@@ -29,9 +29,6 @@ UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 Outcome = Literal["not_applied", "unknown"]
 """The fate of a write that raised an error. See `DynamoError`."""
-
-E = TypeVar("E", bound=BaseException)
-D = TypeVar("D", bound="DynamoError")
 
 
 class DynamoError(Exception):
@@ -70,7 +67,7 @@ class DynamoError(Exception):
         return {}
 
 
-def without_frames(error: E) -> E:
+def without_frames[E: BaseException](error: E) -> E:
     """Remove the tracebacks from ``error`` and its causes, and return it.
 
     The frames of a traceback keep all their local variables alive, including large values and often
@@ -84,7 +81,7 @@ def without_frames(error: E) -> E:
     return error
 
 
-def settled(error: D) -> D:
+def settled[D: "DynamoError"](error: D) -> D:
     """Mark a write's rejection as final: no attempt of the write was applied, or ever will be."""
     error._is_settled = True
     return error
@@ -95,7 +92,7 @@ def is_settled(error: DynamoError) -> bool:
     return error._is_settled
 
 
-def with_cause(error: D, kind: str, subject: str = "") -> D:
+def with_cause[D: "DynamoError"](error: D, kind: str, subject: str = "") -> D:
     """Give ``error`` a cause that our own code can test for, instead of reading its message.
 
     See `dynamo_py.wire.reasons.kinds.Cause` for the kinds and their subjects.
@@ -109,7 +106,9 @@ def stated_cause(error: DynamoError) -> tuple[str, str]:
     return error._cause
 
 
-def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: bool = False) -> D:
+def with_final_outcome[D: "DynamoError"](
+    error: D, *, is_write: bool = True, has_earlier_attempt: bool = False
+) -> D:
     """Turn the error of one attempt into the error of the whole request, correcting its outcome.
 
     Only this function and `after_earlier_step` change an outcome. Pass ``is_write=False`` if the
@@ -133,7 +132,7 @@ def with_final_outcome(error: D, *, is_write: bool = True, has_earlier_attempt: 
     return _rebuilt(type(error), args, error.__dict__ | {"outcome": outcome})
 
 
-def after_earlier_step(error: D) -> D:
+def after_earlier_step[D: "DynamoError"](error: D) -> D:
     """Turn the error of one step into the error of a call whose earlier steps may be applied."""
     if error.outcome == "unknown":
         return error
@@ -143,7 +142,9 @@ def after_earlier_step(error: D) -> D:
     )
 
 
-def _rebuilt(kind: type[D], args: tuple[object, ...], attributes: dict[str, object]) -> D:
+def _rebuilt[D: "DynamoError"](
+    kind: type[D], args: tuple[object, ...], attributes: dict[str, object]
+) -> D:
     error = kind.__new__(kind)
     error.args = args
     error.__dict__.update(attributes)

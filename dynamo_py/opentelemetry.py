@@ -23,7 +23,7 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import copy_context
 from functools import partial
 from itertools import groupby
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -61,8 +61,6 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
-T = TypeVar("T")
-C = TypeVar("C", bound=Callable[..., object])
 
 SYSTEM = "dynamo-py"
 WAITING_MAX = 10_000
@@ -107,31 +105,31 @@ class _Recorder(tracing.Recorder):
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
 
-    def requests(self, requests: T) -> T:
+    def requests[T](self, requests: T) -> T:
         return cast(T, _Requests(requests, self._tracer))
 
-    def links(self, links: T) -> T:
+    def links[T](self, links: T) -> T:
         return cast(T, _Links(links))
 
-    def timers(self, timers: T) -> T:
+    def timers[T](self, timers: T) -> T:
         return cast(T, _Timers(timers))
 
-    def handler(self, handler: T) -> T:
+    def handler[T](self, handler: T) -> T:
         return cast(T, partial(_handle, cast(Any, handler)))
 
-    def coordinator(self, coordinator: T) -> T:
+    def coordinator[T](self, coordinator: T) -> T:
         return cast(T, _Coordinator(coordinator, self._tracer))
 
-    def commits(self, commits: T, coordinator: object) -> T:
+    def commits[T](self, commits: T, coordinator: object) -> T:
         return cast(T, _Commits(commits, cast(_Coordinator, coordinator)))
 
-    def steps(self, coordinator: T) -> T:
+    def steps[T](self, coordinator: T) -> T:
         return cast(T, _Steps(coordinator, self._tracer))
 
-    def replicas(self, replicas: T) -> T:
+    def replicas[T](self, replicas: T) -> T:
         return cast(T, _Replicas(replicas, self._tracer))
 
-    def routes(self, routes: T) -> T:
+    def routes[T](self, routes: T) -> T:
         return cast(T, _Routes(routes, self._tracer))
 
 
@@ -244,7 +242,7 @@ def _with_span(message: Message) -> Message:
     return Traced(headers["traceparent"], *encode_body(message))
 
 
-def _in_this_context(call: C) -> C:
+def _in_this_context[C: Callable[..., object]](call: C) -> C:
     """Wrap ``call`` so that, whenever it runs, it runs within the span that is current now."""
     return cast(C, partial(copy_context().run, call))
 

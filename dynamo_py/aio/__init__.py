@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, Self
 
 from dynamo_py.runtime.large_imports import postponing_collections
 
@@ -170,10 +170,7 @@ class _Closable(Protocol):
     async def aclose(self) -> None: ...
 
 
-T = TypeVar("T", bound=_Closable)
-
-
-class Opening(Generic[T]):
+class Opening[T: _Closable]:
     """The result of `connect`, `open_node` or `open_store`. Either ``await`` it, or use it with
     ``async with``."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from dynamo_py.storage.prefetch import Prefetcher
 
@@ -18,10 +18,7 @@ class Paged(Protocol):
         ...
 
 
-P = TypeVar("P", bound=Paged)
-
-
-class Pages(Generic[P]):
+class Pages[P: Paged]:
     """An async iterator over a partition's pages, which it gets from ``read``, from ``start`` on.
 
     Before each page, it awaits ``permit``, which is typically `Throttle.permit`. No other task runs

@@ -17,7 +17,7 @@ ANSWER_S = 10.0
 M = TypeVar("M", bound=Message)
 
 
-async def ask(
+async def ask[M: Message](
     peers: PeerAsking,
     view: ClusterView,
     node: bytes,
@@ -39,7 +39,7 @@ def send(
     return reply
 
 
-async def wait_reply(reply: AwaitedReply, kind: type[M]) -> M:
+async def wait_reply[M: Message](reply: AwaitedReply, kind: type[M]) -> M:
     """Wait for a reply of type ``kind`` and return it. If the request fails, raise its error.
 
     Raises `NodeUnavailable` if the reply has a different type.
@@ -50,7 +50,7 @@ async def wait_reply(reply: AwaitedReply, kind: type[M]) -> M:
     return answer
 
 
-def checked_reply(reply: Message | DynamoError, kind: type[M]) -> M | DynamoError:
+def checked_reply[M: Message](reply: Message | DynamoError, kind: type[M]) -> M | DynamoError:
     """Return ``reply`` if it has the type ``kind``, and otherwise the error of `wait_reply`."""
     return reply if isinstance(reply, (kind, DynamoError)) else _unexpected(reply, kind)
 

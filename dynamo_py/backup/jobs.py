@@ -12,19 +12,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
-State = TypeVar("State")
 
-
-class _SavedProgress(msgspec.Struct, Generic[State]):
+class _SavedProgress[State](msgspec.Struct):
     identity: str
     state: State
 
 
-class ResumableJob(Generic[State]):
+class ResumableJob[State]:
     """Saves and loads the progress of one restore, import or export."""
 
     def __init__(self, path: Path, arguments: object, kind: type[State]) -> None:

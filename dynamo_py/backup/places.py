@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from hashlib import file_digest, sha256
 from pathlib import Path
-from typing import IO, Protocol, TypeVar
+from typing import IO, Protocol
 
 import msgspec
 
@@ -21,7 +21,6 @@ from dynamo_py.storage.durable_files import sync_file
 
 TEMP_PREFIX = ".made-"
 """The name prefix of temporary files that are still being written."""
-T = TypeVar("T")
 
 
 class BackupPlace(Protocol):
@@ -96,7 +95,7 @@ def read(place: BackupPlace, name: str) -> bytes:
         return file.read()
 
 
-def read_document(place: BackupPlace, name: str, kind: type[T]) -> T:
+def read_document[T](place: BackupPlace, name: str, kind: type[T]) -> T:
     """Read a JSON file that `document` encoded, and decode it as ``kind``.
 
     Raises `BackupError` if the file's checksum does not match.

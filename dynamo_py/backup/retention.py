@@ -104,7 +104,7 @@ class _Finished:
         gaps.update(manifest.lag.gaps if manifest.lag else ())
         try:
             has_users = bool(settings_of(folder, manifest).access)
-        except (BackupError, FileNotFoundError, msgspec.MsgspecError):
+        except BackupError, FileNotFoundError, msgspec.MsgspecError:
             has_users = False
         # The error may be transient. Add a gap that is unique to this backup, so that it cannot
         # replace any other backup.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from dynamo_py.client.routing.bulk import by_node
 from dynamo_py.client.routing.requests import Requests, ask_for
@@ -21,11 +20,8 @@ PROBED_KEYS_MAX = 8
 """Maximum number of keys in one message that checks write permission. It is low enough that keys of
 the maximum length fit."""
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-async def until_done(
+async def until_done[T, R](
     requests: Requests,
     pending: dict[bytes, T],
     send: Callable[[dict[bytes, T]], Awaitable[Mapping[bytes, R | DynamoError]]],
@@ -58,7 +54,7 @@ async def until_done(
     return outcomes
 
 
-async def until_answered(
+async def until_answered[R](
     requests: Requests, call: Callable[[], Awaitable[R]], *, wait_s: float
 ) -> R:
     """Return the result of ``call``, retrying it for up to ``wait_s`` seconds if it raises a

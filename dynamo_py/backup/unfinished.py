@@ -216,7 +216,7 @@ def _read_description(place: BackupPlace, wanted: Unfinished) -> Unfinished:
         description = read_document(place, UNFINISHED, Unfinished)
     except FileNotFoundError:
         raise BackupError(f"another command has just finished or removed {place}") from None
-    except (BackupError, msgspec.MsgspecError):
+    except BackupError, msgspec.MsgspecError:
         hint = "" if MANIFEST in place.names() else f", or remove the unfinished backup {place}"
         raise BackupError(f"{UNFINISHED} is damaged: name another folder{hint}") from None
     if description.format != wanted.format:
@@ -247,7 +247,7 @@ def _read_receipts(
         name, number, run_suffix = match[0], int(match[1]), match[2] or ""
         try:
             receipt = read_document(place, name, Receipt)
-        except (BackupError, FileNotFoundError, msgspec.MsgspecError):
+        except BackupError, FileNotFoundError, msgspec.MsgspecError:
             continue
         # Link a receipt of release 0.3 to the receipt with the preceding number.
         if not receipt.previous:

@@ -22,7 +22,7 @@ from datetime import timedelta
 from decimal import Decimal
 from functools import cached_property, partial, wraps
 from itertools import filterfalse, islice
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from msgspec.structs import replace
 
@@ -82,9 +82,6 @@ UNORDERED = (
     " regions: if two clients must not get the same result, use a lock or a strong bucket"
 )
 
-T = TypeVar("T")
-P = ParamSpec("P")
-
 
 def missing_package(backend: str, package: str, error: ModuleNotFoundError) -> ImportError:
     """Return the error that tells the user which package to install for a cache backend."""
@@ -119,7 +116,7 @@ def as_ttl(timeout: float | Decimal | timedelta | Never | None) -> float | Never
     return seconds
 
 
-def _guarded(
+def _guarded[**P, T](
     method: Callable[Concatenate[CacheEntries, P], T],
 ) -> Callable[Concatenate[CacheEntries, P], T]:
     """Make a method fail immediately during an outage."""
@@ -348,7 +345,7 @@ class CacheEntries:
         bucket_ttl_s = bucket_ttl_ms / 1000 if bucket_ttl_ms else None
         try:
             return self._bucket.expire(key, bucket_ttl_s if ttl is None else ttl)
-        except (WrongState, ProtocolError):
+        except WrongState, ProtocolError:
             # The nodes are too old for `expire`.
             return self._rewrite(key, ttl)
 
@@ -369,7 +366,7 @@ class CacheEntries:
         try:
             # `END` asks the node to write the current value again, with a new expiry time.
             self._send(key, b"", ttl, None, data_type=END)
-        except (WrongState, InvalidRequest):
+        except WrongState, InvalidRequest:
             # The key is missing, or the node runs a release before 0.3, which cannot rewrite a
             # value by itself.
             return self._replace(key, copy)
@@ -424,7 +421,7 @@ class CacheEntries:
 
     # --- replacing values -------------------------------------------------------------------------
 
-    def _replace(self, key: str, write: Callable[[HeldValue], T]) -> T:
+    def _replace[T](self, key: str, write: Callable[[HeldValue], T]) -> T:
         """Read ``key`` and pass its state to ``write``. Retry if another client has changed it.
 
         ``write`` reports such a conflict by raising `WrongState`. The first retry is immediate, and

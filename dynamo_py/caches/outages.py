@@ -23,7 +23,7 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from dynamo_py.client.backends.in_threads import InterruptibleEvent, in_background
 from dynamo_py.client.routing.attempts import is_of_other_cluster
@@ -46,8 +46,6 @@ STALE_S = 2.0
 """Time after which a check is discarded if its thread has not run, as in a forked process."""
 UNUSED_S_MAX = 600.0
 """Time without calls after which a check stops."""
-
-T = TypeVar("T")
 
 
 class StoreSource(Protocol):
@@ -112,7 +110,7 @@ class CircuitBreaker:
         if self._check is not None:
             raise check.error(" (the cache fails immediately until a node answers again)")
 
-    def watch(self, call: Callable[[], T]) -> T:
+    def watch[T](self, call: Callable[[], T]) -> T:
         """Run ``call``, which must send a request, and start a check if it gets no answer."""
         try:
             result = call()

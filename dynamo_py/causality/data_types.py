@@ -67,7 +67,6 @@ _time = itemgetter(0)
 """Extracts the time from a (time, value) entry."""
 EntryKey = TypeVar("EntryKey", str, bytes)
 Entry = TypeVar("Entry")
-TimedEntry = TypeVar("TimedEntry", bound=tuple[int, Any])
 
 
 class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -422,7 +421,7 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         return any(part.flags.get(name, (0, False))[1] for part in self.parts.values())
 
 
-def _merge_entries(
+def _merge_entries[EntryKey: (str, bytes), Entry](
     mine: Mapping[EntryKey, Entry],
     theirs: Mapping[EntryKey, Entry],
     time_of: Callable[[Any], int],
@@ -449,7 +448,7 @@ def _merge_entries(
     return joined
 
 
-def _surviving_entries(
+def _surviving_entries[TimedEntry: tuple[int, Any]](
     fields: Mapping[str, TimedEntry],
     change: Operation,
     until: int,

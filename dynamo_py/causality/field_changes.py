@@ -113,7 +113,7 @@ def digests_of(
         if normalize:
             document = normalize(document)
         return {field_id(name): _digest_of(content) for name, content in document.items()}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

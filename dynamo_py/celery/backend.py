@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
 from functools import partial
 from math import ceil, inf
-from typing import Any, TypeVar
+from typing import Any
 
 try:
     from celery import current_app, states, uuid
@@ -39,8 +39,6 @@ from dynamo_py.client.urls import parse_url, without_secrets
 from dynamo_py.errors import DynamoError, InvalidRequest, SomeFailed
 from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.wire.client.buckets import STRONG
-
-T = TypeVar("T")
 
 CHORD_TTL_S_MIN = 7 * 24 * 3600
 """Minimum default TTL of an unfinished chord, which must outlive a short ``result_expires``."""
@@ -118,7 +116,7 @@ class ResultBackend(KeyValueStoreBackend):
             return all(map(self.exception_safe_to_retry, exc.errors.values()))
         return isinstance(exc, DynamoError) and (exc.retryable or exc.outcome == "unknown")
 
-    def _retried(self, call: Callable[[], T], **policy: Any) -> T:
+    def _retried[T](self, call: Callable[[], T], **policy: Any) -> T:
         """Retry a worker's call, because Celery does not run a task again if the backend fails."""
 
         # kombu calls this after each error, and sleeps for the result. Raising ends the retries.

@@ -23,7 +23,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TypeVar
 from zlib import crc32
 
 import msgspec
@@ -90,10 +89,9 @@ class ChordSummary(msgspec.Struct):
         return self.size is not None and count >= max(self.size, self.size_min)
 
 
-Parent = TypeVar("Parent", _Shard, ChordSummary)
-
-
-def _with_totals(parent: Parent, name: str, totals: tuple[int, int]) -> Parent:
+def _with_totals[Parent: (_Shard, ChordSummary)](
+    parent: Parent, name: str, totals: tuple[int, int]
+) -> Parent:
     # A shard only grows, so the larger pair is the later one.
     parent.counts[name] = max(totals, parent.counts.get(name, totals))
     return parent

@@ -454,7 +454,7 @@ def _check_bytes(value: Any) -> None:
 def _is_encodable(value: Any) -> bool:
     try:
         json.dumps(value, default=_check_bytes)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return False
     return True
 

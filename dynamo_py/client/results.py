@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, overload
 
 import msgspec
 
@@ -24,8 +24,6 @@ from dynamo_py.errors import InvalidRequest, SiblingsFound
 from dynamo_py.value_types import Untyped, V_co
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.keys import SEPARATOR, text_or_bytes
-
-D = TypeVar("D")
 
 
 class Context(msgspec.Struct, frozen=True, gc=False):
@@ -113,7 +111,7 @@ class Fetched(msgspec.Struct, Generic[V_co], frozen=True):
     @overload
     def one(self) -> V_co | None: ...
     @overload
-    def one(self, default: D) -> V_co | D: ...
+    def one[D](self, default: D) -> V_co | D: ...
     def one(self, default: Any = None) -> Any:
         """Return the key's value, or ``default`` if it has none.
 
@@ -232,7 +230,7 @@ class Updated(Stored, Generic[V_co], frozen=True, gc=True):
         return hash(_without_value(self))
 
 
-def updated(done: Stored, value: D) -> Updated[D]:
+def updated[D](done: Stored, value: D) -> Updated[D]:
     """Return the result of an update that has stored ``value`` with the write ``done``."""
     return Updated(
         done.context,

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from urllib.parse import unquote
 
 from dynamo_py.client.arguments import options_from, separated, tls_of
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 7700
 
-F = TypeVar("F", bound=Callable[..., object])
 
 _FORMS = '"memory:", "file:DIRECTORY", "dynamo://HOST:PORT" or, for TLS, "dynamos://HOST:PORT"'
 _CLUSTER_OPTIONS = ("cluster", "codec", "credential", "region", "timeout", "tls")
@@ -107,7 +106,7 @@ def chosen_store(
     return found._replace(options=options)
 
 
-def falls_back_to_dyn_url(connect: F) -> F:
+def falls_back_to_dyn_url[F: Callable[..., object]](connect: F) -> F:
     """Make ``connect`` use ``DYN_URL`` if neither its arguments nor ``DYN_NODES`` name a node."""
 
     @wraps(connect)

@@ -18,17 +18,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from math import lcm
-from typing import Generic, TypeVar
 
 import msgspec
 
 VOTING_MACHINES_MIN = 3
 """Minimum number of machines that vote as machines. A majority of two machines would need both."""
 
-Node = TypeVar("Node", bound=Hashable)
 
-
-class FailureUnits(Generic[Node]):
+class FailureUnits[Node: Hashable]:
     """The members of one region, grouped into the units that fail together.
 
     ``machines`` maps each member's id or name to its machine. A member with an empty machine name

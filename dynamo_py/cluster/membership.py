@@ -28,7 +28,7 @@ import random
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Annotated, Generic, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import msgspec
 import trio
@@ -91,8 +91,6 @@ _STATES = {
 
 log = get_logger("dynamo_py.cluster.membership")
 
-T = TypeVar("T")
-
 
 class Addresses(msgspec.Struct, frozen=True, array_like=True):
     """The addresses that a node publishes by gossip."""
@@ -139,7 +137,7 @@ class HintTargets(msgspec.Struct, frozen=True, array_like=True):
     anybody: bool = False
 
 
-class Topic(msgspec.Struct, Generic[T], frozen=True):
+class Topic[T](msgspec.Struct, frozen=True):
     """One kind of gossip payload, with its number and its decoder."""
 
     number: int
@@ -339,7 +337,7 @@ class Membership:
         """
         return max(self._latest(PROGRESS, node), self.reports.stored.get(node, 0))
 
-    def _latest(self, topic: Topic[T], node: bytes) -> T:
+    def _latest[T](self, topic: Topic[T], node: bytes) -> T:
         payload = self._agent.payload(node, topic.number)
         return topic.absent if payload is None else topic.read(payload.data)
 
@@ -474,7 +472,7 @@ class Membership:
         self._fetches.add(self._own_digest(), self._monotonic())
         self._publish(STATE_DIGEST, self._own_digest())
 
-    def _publish(self, topic: Topic[T], payload: T) -> None:
+    def _publish[T](self, topic: Topic[T], payload: T) -> None:
         """Publish a payload by gossip. A *direct* payload reaches only this node's contacts."""
         number, version, data = topic.number, self._next_version(), _encode(payload)
         # The first payload of each process goes to all members, to replace its predecessor's.

@@ -11,15 +11,13 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from dynamo_py.runtime import process_limits
 from dynamo_py.runtime.machine_usage import MachineUsage, machine_usage
 from dynamo_py.runtime.process_id import host_and_pid
-
-T = TypeVar("T")
 
 
 class Clock(Protocol):
@@ -231,7 +229,7 @@ class Transport(Protocol):
 class Offload(Protocol):
     """Runs blocking work outside the event loop."""
 
-    def __call__(self, work: Callable[[], T], /) -> Awaitable[T]:
+    def __call__[T](self, work: Callable[[], T], /) -> Awaitable[T]:
         """Run ``work()``, and return its result or raise its exception.
 
         Cancellation never interrupts work that has started.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
-from typing import Generic, TypeAlias, TypeVar, cast
+from typing import TypeAlias, cast
 
 URGENT = object()
 """The name of a group that is served before the other groups on its level."""
@@ -12,12 +12,11 @@ PLAIN_TURN_EVERY = 7
 """One in this many turns ignores urgency, so that urgent items cannot starve the others. It is
 prime, so that it does not keep falling to the same of a few groups."""
 
-T = TypeVar("T", bound=Hashable)
 _Group: TypeAlias = "OrderedDict[Hashable, _Group]"
 _LEAF: _Group = OrderedDict()
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Hashable]:
     """Serves groups round-robin on every level, and the items of one group in their order.
 
     An item's *path* names its groups from the largest to the smallest, such as a user and a host.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import trio
 
@@ -12,10 +11,8 @@ WINDOW = 64
 SPREAD_S_MAX = 0.5
 """Time within which all calls start, even if none of them finishes."""
 
-T = TypeVar("T")
 
-
-async def fan_out(call: Callable[[T], Awaitable[None]], targets: Sequence[T]) -> None:
+async def fan_out[T](call: Callable[[T], Awaitable[None]], targets: Sequence[T]) -> None:
     """Run ``call`` for each target, and wait until all calls have finished.
 
     A call keeps its place in the `WINDOW` until it finishes or has used its share of

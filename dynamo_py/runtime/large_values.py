@@ -8,7 +8,7 @@ only the data around it is encoded and decoded.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import msgspec
 
@@ -18,8 +18,6 @@ _LARGE_HEAD = 0xC6
 """The MessagePack type byte of a byte string with a four-byte length (bin 32)."""
 _HEAD_BYTES = 5
 _EMPTY = b"\xc4\x00"
-
-T = TypeVar("T")
 
 
 @final
@@ -58,7 +56,7 @@ def encode_in_segments(
     return Segments(envelope[:offset], value, envelope[offset:])
 
 
-def decode_around(decode: Callable[[bytes], T], segments: Segments) -> T:
+def decode_around[T](decode: Callable[[bytes], T], segments: Segments) -> T:
     """Decode ``segments`` with ``decode``, substituting an empty byte string for the large
     value."""
     return decode(segments.before[:-_HEAD_BYTES] + _EMPTY + segments.after)

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import trio
-
-T = TypeVar("T")
 
 
 @asynccontextmanager
@@ -74,7 +71,7 @@ def _first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     return error
 
 
-async def for_each(
+async def for_each[T](
     items: Collection[T], action: Callable[[T], Awaitable[None]], *, at_once: int
 ) -> None:
     """Call ``action`` on each item in order, with at most ``at_once`` calls running concurrently.

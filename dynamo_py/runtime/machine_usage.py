@@ -38,7 +38,7 @@ def machine_usage(root: Path = Path("/")) -> MachineUsage:
         physical = kib["MemAvailable:"] * 1024, kib["MemTotal:"] * 1024
         limited = memory_of_groups(root / "sys/fs/cgroup", root / "proc/self/cgroup")
         quota = cpu_quota(root / "sys/fs/cgroup", root / "proc/self/cgroup")
-    except (OSError, ValueError, LookupError):
+    except OSError, ValueError, LookupError:
         return MachineUsage()
     cores = sum(line[0].startswith("cpu") for line in cpus[1:] if line)
     busy = user + nice + system + sum(interrupted)

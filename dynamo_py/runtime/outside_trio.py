@@ -6,14 +6,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import trio
 
 from dynamo_py.errors import WrongState
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def wrong_loop(reason: str) -> WrongState:
@@ -40,7 +37,7 @@ def in_trio() -> bool:
     return True
 
 
-class _ForTrio(AbstractAsyncContextManager[T], Generic[T]):
+class _ForTrio[T](AbstractAsyncContextManager[T]):
     """An async context manager that raises `WrongState` unless ``async with`` enters it in trio."""
 
     def __init__(self, inner: AbstractAsyncContextManager[T], name: str) -> None:
@@ -71,7 +68,7 @@ class _ForTrio(AbstractAsyncContextManager[T], Generic[T]):
     __enter__ = __exit__ = __await__ = _refuse
 
 
-def for_trio(
+def for_trio[**P, T](
     function: Callable[P, AsyncIterator[T]],
 ) -> Callable[P, AbstractAsyncContextManager[T]]:
     """Like `asynccontextmanager`, but raise a helpful error without trio or ``async with``."""

@@ -111,7 +111,7 @@ def written(value: object) -> str:
         return json.dumps(value, ensure_ascii=False)
     except TypeError:
         return str(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return excerpt(value)
 
 
@@ -132,7 +132,7 @@ def nearest_first(word: object, known: Iterable[str]) -> str:
 def _from_json(text: str) -> object:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

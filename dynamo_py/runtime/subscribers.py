@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, ParamSpec
-
-P = ParamSpec("P")
 
 
-class Subscribers(Generic[P]):
+class Subscribers[**P]:
     """The callbacks for one kind of event. A callback is never replaced or removed."""
 
     __slots__ = ("_calls",)

@@ -7,7 +7,7 @@ Each component of a node provides a table from message classes to handlers. When
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -33,10 +33,9 @@ FrameHandlers = dict[type[Message], Callable[[Link, Frame, Any], None]]
 message, and sends any reply itself."""
 Report = Callable[[Any], Message]
 """Answers a request immediately, with a report about this node."""
-H = TypeVar("H")
 
 
-def one_table(
+def one_table[H](
     *offers: Mapping[type[Message], H], of: Collection[type[Message]] | None = None
 ) -> dict[type[Message], H]:
     """Merge the handler tables in ``offers`` into one table.

@@ -533,7 +533,7 @@ def lock_holder(file: Path, files: Files = SYSTEM_FILES) -> str:
 def _read_peers(directory: Path, files: Files) -> tuple[str, ...]:
     try:
         return msgspec.json.decode(files.read(directory / PEERS_FILE), type=tuple[str, ...])
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError:
         return ()  # The running node writes the file again.
 
 

@@ -202,7 +202,7 @@ def last_data_batch(store: _NumberedRows) -> int:
     # missing row fails to unpack, and means that there has been no test write.
     try:
         probe_batch, data_batch = _PROBED_NUMBERS.unpack(store.get(*_PROBED) or b"")
-    except (Damaged, StorageError, struct.error):
+    except Damaged, StorageError, struct.error:
         return store.sequence
     return int(data_batch) if probe_batch == store.sequence else store.sequence
 

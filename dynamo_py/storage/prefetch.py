@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -46,8 +46,6 @@ THREAD_KEYS = 3
 """Usual number of records that a thread reads in turn. Waking a thread costs more than a lookup."""
 ATTEMPTS_MAX = 16
 """Maximum number of times that a call is interrupted to load rows."""
-
-T = TypeVar("T")
 
 
 class PageRead(NamedTuple):
@@ -208,7 +206,7 @@ class Prefetcher:
 
     # --- reads that depend on earlier reads -------------------------------------------------------
 
-    async def run(self, step: Callable[[], T]) -> T:
+    async def run[T](self, step: Callable[[], T]) -> T:
         """Return ``step()``, after loading the rows that it reads. See `attempt` for its rules.
 
         No other task runs between the last call of ``step`` and the return.
@@ -223,7 +221,7 @@ class Prefetcher:
         # Prefetching is off, or the attempts are used up. This call may wait for the disk.
         return step()
 
-    def attempt(self, call: Callable[[], T], loaded: set[KeyAddress | PageRead]) -> T:
+    def attempt[T](self, call: Callable[[], T], loaded: set[KeyAddress | PageRead]) -> T:
         """Run ``call``, but raise `ColdRead` at a cold scan or batch that is not in ``loaded``.
 
         The read is added to ``loaded``. The caller loads it and tries again, so ``call`` must have

@@ -130,7 +130,7 @@ def _can_hold_by_mapping(directory: Path) -> bool:
             cleanup.callback(os.close, first)
             second = os.open(f"/proc/self/fd/{first}", os.O_RDWR)
             cleanup.callback(os.close, second)
-        except (OSError, AttributeError):  # AttributeError: macOS has no O_TMPFILE.
+        except OSError, AttributeError:  # AttributeError: macOS has no O_TMPFILE.
             return False
         fcntl.flock(first, fcntl.LOCK_EX)
         mapped = _held_by_mapping(first)

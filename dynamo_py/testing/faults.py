@@ -330,7 +330,7 @@ class FaultKind:
         course = self.begin(injector)
         try:
             text = next(course)
-        except (Impossible, StopIteration):
+        except Impossible, StopIteration:
             return None
         injector.note_silences()
         return Fault(self, text, course, injector)

@@ -24,7 +24,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import accumulate
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 import trio
@@ -50,7 +50,6 @@ from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.trace_hash import TraceHash, WithoutContents
 from dynamo_py.testing.machines.virtual_time import Scheduler, run_in_virtual_time
 
-T = TypeVar("T")
 StartHosts = Callable[["Simulation"], Awaitable[None]]
 
 CLIENT_PORT = 7700
@@ -160,7 +159,7 @@ class Simulation:
         self._has_loop_failed: bool
         self._clients_opened: Counter[str]
 
-    def run(self, main: Callable[[Simulation], Awaitable[T]]) -> T:
+    def run[T](self, main: Callable[[Simulation], Awaitable[T]]) -> T:
         """Start the cluster, wait until it has converged, call ``main(sim)``, and return its
         result.
 
@@ -470,7 +469,7 @@ class Simulation:
 
     # --- running ------------------------------------------------------------------------------
 
-    async def _simulate(
+    async def _simulate[T](
         self, scheduler: Scheduler, main: Callable[[Simulation], Awaitable[T]]
     ) -> T:
         """Start the cluster, wait until it has settled, and run ``main``."""
@@ -691,7 +690,7 @@ async def _start_formed(sim: Simulation) -> None:
         finish_gossip(sim.nodes.values())
 
 
-async def _inline(work: Callable[[], T]) -> T:
+async def _inline[T](work: Callable[[], T]) -> T:
     """Run a client's blocking work inline, because virtual time does not wait for threads."""
     await trio.lowlevel.checkpoint()
     return work()

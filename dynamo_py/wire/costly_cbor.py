@@ -83,7 +83,7 @@ class _CborWalk:
         self.size_bytes = math.inf
         try:
             self.size_bytes = self._item(is_converted=False)
-        except (IndexError, RecursionError):
+        except IndexError, RecursionError:
             del self.changed[self._at :]  # The rest is unchecked, so it must not be decoded.
 
     def _head(self) -> tuple[int, int | None]:

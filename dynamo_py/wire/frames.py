@@ -38,7 +38,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from io import BytesIO
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -69,8 +69,6 @@ LARGE_ITEMS = {10: 2, 86: 6}
 """For each message number that can carry a large value, the index of that value among the
 MessagePack items of the body (see `find_large`). The two messages are `Put` and `ReplicaPuts`."""
 
-Body = TypeVar("Body", bytes, bytes | Segments)
-"""The type of a frame's body. If the body is in segments, the encoded frame is in segments too."""
 
 REPLY = 1
 STALE_RING = 2
@@ -119,7 +117,7 @@ class Skipped(NamedTuple):
     """The id and the message number of each request that has been skipped."""
 
 
-def encode_frame(
+def encode_frame[Body: (bytes, bytes | Segments)](
     number: int,
     body: Body,
     *,

@@ -21,7 +21,7 @@ In all messages, a ``key`` is a routing key (bucket name, NUL byte, key). A ``re
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar, get_args
+from typing import Annotated, Any, Literal, NamedTuple, get_args
 
 import msgspec
 from msgspec import Meta
@@ -49,10 +49,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     decoded."""
 
 
-A = TypeVar("A", bound=Message)
-
-
-class Request(Message, Generic[A], frozen=True):
+class Request[A: Message](Message, frozen=True):
     """The base class of requests. The reply is a message of type ``A``, or a `Failure`."""
 
 
@@ -174,9 +171,6 @@ ESCAPE = 255
 """The greatest number that fits into a frame's header. No message may have it, so that a later
 level can use it to announce a longer number at the start of the body."""
 
-K = TypeVar("K", bound=type)
-M = TypeVar("M", bound=type[Message])
-
 
 def changes_state(asked: Message) -> bool:
     """Return whether this request can change state, according to its declaration."""
@@ -186,7 +180,7 @@ def changes_state(asked: Message) -> bool:
     return declared
 
 
-def part(*, fields_before: tuple[int, ...]) -> Callable[[K], K]:
+def part[K: type](*, fields_before: tuple[int, ...]) -> Callable[[K], K]:
     """Return a decorator for a type that is nested in messages and has gained fields since
     level 0."""
 
@@ -197,14 +191,14 @@ def part(*, fields_before: tuple[int, ...]) -> Callable[[K], K]:
     return declare
 
 
-def message(
+def message[M: type[Message]](
     number: int, *, since: int = 0, fields_before: tuple[int, ...] = ()
 ) -> Callable[[M], M]:
     """Return a decorator that declares a message other than a request, such as a reply."""
     return _declared(Declaration(number, since), fields_before)
 
 
-def node_request(
+def node_request[M: type[Message]](
     number: int,
     *,
     changes_state: bool | FieldTest,
@@ -216,7 +210,7 @@ def node_request(
     return _declared(declaration, fields_before)
 
 
-def request(
+def request[M: type[Message]](
     number: int,
     *,
     changes_state: bool | FieldTest,
@@ -250,7 +244,9 @@ def request(
     return _declared(declaration, fields_before)
 
 
-def _declared(declaration: Declaration, fields_before: tuple[int, ...]) -> Callable[[M], M]:
+def _declared[M: type[Message]](
+    declaration: Declaration, fields_before: tuple[int, ...]
+) -> Callable[[M], M]:
     """Return a decorator that checks a message class, and registers it with its reply type."""
 
     def declare(kind: M) -> M:

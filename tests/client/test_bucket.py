@@ -665,7 +665,7 @@ async def test_a_call_for_many_keys_has_one_deadline(carts, memory, autojump_clo
     began_s = trio.current_time()
     try:
         found = await call(carts, [f"key {number}" for number in range(300)])
-    except (DeadlineExceeded, SomeFailed):
+    except DeadlineExceeded, SomeFailed:
         pass
     else:
         assert all(isinstance(each, DeadlineExceeded) for each in found.values())

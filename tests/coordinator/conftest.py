@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
@@ -59,8 +59,6 @@ from dynamo_py.wire.peer.replicas import (
     ReplicaRecords,
 )
 from ring import Ring, partition_of, position_of
-
-T = TypeVar("T")
 
 PARTITIONS = 16
 KEY = next(k for n in range(1000) if not partition_of(position_of(k := b"b\0%d" % n), PARTITIONS))
@@ -288,7 +286,7 @@ class World:
             is_voting=lambda partition: True,
         )
 
-    async def _offload(self, work: Callable[[], T], /) -> T:
+    async def _offload[T](self, work: Callable[[], T], /) -> T:
         await trio.lowlevel.checkpoint()
         if self.commit_error is not None:
             raise self.commit_error

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 import trio
@@ -41,8 +41,6 @@ from dynamo_py.wire.peer.transfers import (
 from ring import Ring
 from single_steps import merge_one
 
-T = TypeVar("T")
-
 PARTITIONS = 4
 
 
@@ -56,7 +54,7 @@ def member(k: int, *, state: str = MEMBER, weight: int = 1, version: int = 1) ->
     return MemberEntry(node(k), version, state, f"n{k}", weight, "")
 
 
-async def at_once(work: Callable[[], T], /) -> T:
+async def at_once[T](work: Callable[[], T], /) -> T:
     await trio.lowlevel.checkpoint()
     return work()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 import trio.testing
@@ -46,8 +45,6 @@ from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.membership import TableEntry
 from single_steps import merge_one, write_one
 
-T = TypeVar("T")
-
 PARTITION = 0
 NODES = (b"\1" * 16, b"\2" * 16)
 
@@ -64,7 +61,7 @@ class TrioClock:
         return int(trio.current_time() * 1000)
 
 
-async def _at_once(work: Callable[[], T], /) -> T:
+async def _at_once[T](work: Callable[[], T], /) -> T:
     await trio.lowlevel.checkpoint()
     return work()
 

@@ -100,7 +100,7 @@ def parameters(value: Any) -> list[str] | None:
         return None
     try:
         found = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     marks = dict.fromkeys(inspect._ParameterKind, "") | {
         inspect.Parameter.KEYWORD_ONLY: "*",

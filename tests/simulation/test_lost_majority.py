@@ -20,7 +20,7 @@ async def remove(sim: Simulation, k: int, name: str) -> None:
                 message = ChangeMember("remove", name, force=True)
                 await sim.nodes[k].requests.ask(message, timeout_s=20)
                 return
-            except (KeyError, NodeUnavailable):  # It has not started, or waits for the others.
+            except KeyError, NodeUnavailable:  # It has not started, or waits for the others.
                 await trio.sleep(0.1)
 
 

@@ -58,7 +58,7 @@ def call(run, change, *, allowed=lambda state: True):
     async def refusing(client):
         try:
             await run(client)
-        except (InvalidRequest, PermissionDenied):
+        except InvalidRequest, PermissionDenied:
             return REFUSED
         return None
 

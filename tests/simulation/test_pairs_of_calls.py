@@ -295,7 +295,7 @@ async def race(clients, calls, offset_s):
         await trio.sleep(max(0, delay_s))
         try:
             results[at] = await calls[at].run(clients[at])
-        except (KeyError, TypeError, WrongState):
+        except KeyError, TypeError, WrongState:
             results[at] = REFUSED
 
     async with trio.open_nursery() as nursery:

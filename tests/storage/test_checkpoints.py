@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import pytest
 import trio
@@ -25,8 +24,6 @@ from dynamo_py.storage.checkpoints import (
 )
 from dynamo_py.storage.engine import STEP_ROWS
 from dynamo_py.storage.engines.memory import MemoryEngine
-
-T = TypeVar("T")
 
 
 class SteppedEngine(MemoryEngine):
@@ -71,7 +68,7 @@ class DrainedEngine(SteppedEngine):
 async def running(
     engine: SteppedEngine, failures: list[StorageError] | None = None, *, step_s: float = STEP_S
 ) -> AsyncIterator[Checkpoints]:
-    async def for_a_moment(work: Callable[[], T], /) -> T:
+    async def for_a_moment[T](work: Callable[[], T], /) -> T:
         await trio.sleep(step_s)
         return work()
 

@@ -6,7 +6,6 @@ import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 import trio
@@ -25,8 +24,6 @@ from dynamo_py.storage.engines.memory import MemoryEngine
 from dynamo_py.testing.machines.disk import Disk
 from dynamo_py.testing.machines.engine import SimulatedEngine
 from dynamo_py.testing.machines.trace_hash import TraceHash
-
-T = TypeVar("T")
 
 
 class RecordingEngine(MemoryEngine):
@@ -75,7 +72,7 @@ class Gate:
         if is_open:
             self.opened.set()
 
-    async def __call__(self, work: Callable[[], T], /) -> T:
+    async def __call__[T](self, work: Callable[[], T], /) -> T:
         self.arrived.set()
         with trio.CancelScope(shield=True):
             await self.opened.wait()

@@ -8,7 +8,6 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 import trio
@@ -21,8 +20,6 @@ from dynamo_py.storage.committer import Committer
 from dynamo_py.storage.engine import ALL_KEYS, Durability, RowChange, Space
 from dynamo_py.storage.engines import commit_log
 from dynamo_py.storage.engines.logged import LoggedEngine
-
-T = TypeVar("T")
 
 
 class World:
@@ -42,7 +39,7 @@ class World:
     def sync(self, file: int, on_end: Callable[[OSError | None], None], /) -> None:
         self.syncs.append(on_end)
 
-    async def in_thread(self, work: Callable[[], T], /) -> T:
+    async def in_thread[T](self, work: Callable[[], T], /) -> T:
         self.threads += 1
         await trio.lowlevel.checkpoint()
         return work()

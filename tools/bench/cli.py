@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import wraps
 from inspect import iscoroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -21,7 +21,6 @@ from dyn_cli.dev.temporary import PORT_MAX, until_signal
 from dyn_cli.framework.failures import ExitStatus, Failed
 from dynamo_py.runtime.loop.event_loop import run_alone
 
-T = TypeVar("T")
 Main = Callable[..., object]
 Decorator = Callable[[Main], Main]
 
@@ -29,7 +28,7 @@ BY_PART = "depends on the part"
 """Shown as the default of an option that is None, if each part then chooses its own value."""
 
 
-def run(work: Awaitable[T]) -> T:
+def run[T](work: Awaitable[T]) -> T:
     """Run ``work`` in a new event loop. A signal cancels it, so that it can stop its nodes."""
     result: T = run_alone(until_signal, lambda: work)
     return result

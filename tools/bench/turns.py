@@ -8,18 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from statistics import median
-from typing import TypeVar
-
-T = TypeVar("T")
-Result = TypeVar("Result")
 
 
-def order_of_turn(turn: int, alternatives: Sequence[T]) -> Sequence[T]:
+def order_of_turn[T](turn: int, alternatives: Sequence[T]) -> Sequence[T]:
     """Reverse the order in even turns, so that a drift in speed favours no alternative."""
     return alternatives if turn % 2 else alternatives[::-1]
 
 
-async def in_turns(
+async def in_turns[T, Result](
     turns: int, alternatives: Sequence[T], measure: Callable[[T], Awaitable[Result]]
 ) -> list[list[Result]]:
     """Return the results of each turn, in the order of ``alternatives``."""

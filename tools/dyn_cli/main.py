@@ -153,7 +153,7 @@ def _report(error: BaseException, arguments: Sequence[str]) -> None:
     elif _wants_json(arguments) and status is not ExitStatus.INPUT_OUTPUT:
         try:
             print_json(error_document(error, arguments))
-        except (OutputClosed, OutputFailed):
+        except OutputClosed, OutputFailed:
             close_output()
             note(_message(error, arguments))
     else:

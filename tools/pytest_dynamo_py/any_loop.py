@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_py.client.backends.on_asyncio import AsyncioClient, AsyncioRuntime, AsyncioWakeup
 from dynamo_py.client.routing.many_gets import ManyGets, get_separately
@@ -28,8 +28,6 @@ from dynamo_py.runtime.loop.real_clock import RealClock
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.messages import Message
 from pytest_dynamo_py.stores import MemoryNode
-
-T = TypeVar("T")
 
 
 class _HomeLoop(asyncio.SelectorEventLoop):
@@ -71,7 +69,7 @@ class _AnyLoopRuntime(AsyncioRuntime):
         self.check_caller()
         return _ThreadSafeWakeup(asyncio.get_running_loop())
 
-    async def at_home(self, work: Coroutine[Any, Any, T]) -> T:
+    async def at_home[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` in the loop that owns the connection, and await its result from any loop."""
         if asyncio.get_running_loop() is self._home:
             return await work
@@ -130,7 +128,7 @@ def any_loop_requests(node: MemoryNode) -> Iterator[AsyncioClient]:
 
         return StoreClient(runtime, node.connector, reader)
 
-    def run(work: Coroutine[Any, Any, T]) -> T:
+    def run[T](work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, home).result()
 
     async def finish() -> None:

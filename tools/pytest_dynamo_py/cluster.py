@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -19,8 +19,6 @@ from dyn_cli.dev.temporary import cluster_directory, start_on_free_ports
 from dynamo_py import sync
 from dynamo_py.config import VARIABLE_PREFIX
 from dynamo_py.runtime.loop.event_loop import RealTrioClock
-
-T = TypeVar("T")
 
 LOG_LINES_MAX = 50
 """Maximum number of lines of each node's log that the report of a failed test shows."""
@@ -112,7 +110,7 @@ def local_cluster(plugins: pytest.PytestPluginManager) -> Iterator[LocalCluster]
         yield LocalCluster(cluster, store)
 
 
-def _run(work: Callable[[], Awaitable[T]]) -> T:
+def _run[T](work: Callable[[], Awaitable[T]]) -> T:
     """Run ``work`` to its end in another thread, because this thread may have an event loop."""
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
         # New nodes inherit the environment. Settings for the developer's own node, such as its

@@ -68,7 +68,7 @@ def _can_listen() -> bool:
     try:
         with warnings.catch_warnings(action="ignore"), socket.create_server((HOST, 0)):
             return True
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return False
 
 

@@ -19,7 +19,7 @@ from contextlib import AsyncExitStack
 from itertools import cycle, product
 from pathlib import Path
 from tempfile import NamedTemporaryFile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import click
 import msgspec
@@ -58,8 +58,6 @@ KILLED, FROZEN = "killed", "frozen"
 RECOVERY_S_MAX = {KILLED: 1.5, FROZEN: 5.0}
 """Maximum time from a node failure until each key's next successful request, by kind of failure."""
 
-T = TypeVar("T")
-
 
 class NodeFailure(NamedTuple):
     """A record of when a node was killed or frozen."""
@@ -77,7 +75,7 @@ class Answers(Recorder):
         self.errors: Counter[str] = Counter()
         self.without_majority = 0
 
-    def requests(self, requests: T) -> T:
+    def requests[T](self, requests: T) -> T:
         """Wrap ``requests.ask`` so that its results and errors are recorded."""
         observed: Any = requests
         ask = observed.ask

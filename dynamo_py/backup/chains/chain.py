@@ -111,7 +111,7 @@ def read_chain(place: BackupPlace, *, tolerates_denial: bool = False) -> Chain:
         )
     try:
         names = place.names()
-    except (OSError, BackupError):
+    except OSError, BackupError:
         if links[0].manifest.is_chained:
             raise
         names = []  # A plain backup can be read without the permission to list its folder.

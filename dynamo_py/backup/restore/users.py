@@ -40,7 +40,7 @@ async def has_security(requests: Requests) -> bool:
     """Return whether the cluster runs with security enabled, and therefore has users."""
     try:
         await ask_for(requests, GetUsers(), timeout_s=TIMEOUT_S)
-    except (WrongState, ProtocolError):
+    except WrongState, ProtocolError:
         return False
     except PermissionDenied:
         pass  # Only a cluster with security denies access.

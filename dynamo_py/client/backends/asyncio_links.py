@@ -10,7 +10,7 @@ import math
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import ExitStack, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from dynamo_py.errors import DynamoError, NodeUnavailable
 from dynamo_py.net.links.handshake import Handshake, Incoming
@@ -34,7 +34,6 @@ from dynamo_py.wire.frames import HANDSHAKE_BYTES_MAX
 from dynamo_py.wire.handshake import HANDSHAKE_S
 from dynamo_py.wire.reasons.sentences import no_answer_within
 
-T = TypeVar("T")
 Connect = Callable[[str], Awaitable[socket.socket]]
 """Connects a non-blocking socket to an address. Raises `NodeUnavailable` on failure."""
 
@@ -267,7 +266,7 @@ class AsyncioLinks(OutgoingLinks[_Link]):
             link.close(NodeUnavailable("this store was closed"))
 
 
-async def cancel(tasks: Iterable[asyncio.Task[T]]) -> None:
+async def cancel[T](tasks: Iterable[asyncio.Task[T]]) -> None:
     """Cancel the unfinished tasks, and wait until they have ended."""
     unfinished = [task for task in tasks if not task.done()]
     for task in unfinished:

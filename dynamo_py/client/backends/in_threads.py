@@ -12,13 +12,11 @@ import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from dynamo_py.errors import DynamoError
 from dynamo_py.net.links.dialing import HappyEyeballs
 from dynamo_py.net.tls.exit import BackgroundThread
-
-T = TypeVar("T")
 
 
 class InterruptibleEvent:
@@ -85,7 +83,7 @@ def start_thread(thread: threading.Thread) -> bool:
     return True
 
 
-def first_result(
+def first_result[T](
     attempts: Iterable[Callable[[], T]],
     wait_s: float,
     monotonic: Callable[[], float],
@@ -122,7 +120,7 @@ def first_result(
         _drop_late(ended, drop)
 
 
-def _run(
+def _run[T](
     attempt: Callable[[], T],
     ended: queue.SimpleQueue[Callable[[], T]],
     is_over: InterruptibleEvent,
@@ -143,7 +141,7 @@ def _raise(error: Exception) -> NoReturn:
     raise error
 
 
-def _drop_late(ended: queue.SimpleQueue[Callable[[], T]], drop: Callable[[T], None]) -> None:
+def _drop_late[T](ended: queue.SimpleQueue[Callable[[], T]], drop: Callable[[T], None]) -> None:
     """Empty the queue ``ended``, and pass each successful result in it to ``drop``."""
     with suppress(queue.Empty):
         while True:

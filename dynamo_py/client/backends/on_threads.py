@@ -28,7 +28,7 @@ from contextlib import closing, nullcontext, suppress
 from functools import partial
 from inspect import isasyncgen, iscoroutine, isgenerator
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dynamo_py.client.backends.blocking_links import Call, Pool, current_call
 from dynamo_py.client.backends.blocking_sockets import Connect, LookUp, connect_tcp, look_up
@@ -45,10 +45,6 @@ from dynamo_py.runtime.environment import ClockAndRandom
 from dynamo_py.runtime.observability.tracing import recorder
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.wire.reasons.sentences import no_answer_within
-
-T = TypeVar("T")
-A = TypeVar("A")
-W = TypeVar("W")
 
 CONNECTING_S = 30.0
 """Timeout for reaching the first node. A node accepts or rejects a connection within `CONNECT_S`
@@ -210,7 +206,7 @@ class ThreadRuntime:
             reasons |= error.reasons
         raise self.session.why_no_node(reasons)
 
-    def run(self, task: Coroutine[Any, Any, T], *, is_simple: bool = True) -> T:
+    def run[T](self, task: Coroutine[Any, Any, T], *, is_simple: bool = True) -> T:
         """Run the coroutine of a call in this thread, and return its result.
 
         ``is_simple`` indicates that the coroutine waits for only one thing at a time.
@@ -254,7 +250,7 @@ class ThreadRuntime:
             finally:
                 call.links.clear()  # After Ctrl-C in `end`, `current_call` may still have the call.
 
-    def run_within(self, timeout_s: float, task: Coroutine[Any, Any, T]) -> T:
+    def run_within[T](self, timeout_s: float, task: Coroutine[Any, Any, T]) -> T:
         """Run a call like `run`, but raise `TimeoutError` if it takes longer than ``timeout_s``."""
         end = Moment(self.monotonic, self.monotonic() + timeout_s, self._pool.closing)
         # A generator-based coroutine has all the methods that `run` needs.
@@ -334,7 +330,7 @@ class ThreadRuntime:
         allowed_at = self._fetched_at + REFRESH_S * self.session.router.refresh_factor
         self._refresh_at = min(self._refresh_at, max(allowed_at, self.monotonic() + REFRESH_S))
 
-    async def _with_current_ring(self, task: Coroutine[Any, Any, T]) -> T:
+    async def _with_current_ring[T](self, task: Coroutine[Any, Any, T]) -> T:
         """Replace the ring that a forked child has inherited, and then run ``task``.
 
         A parent that only forks workers sends no requests, so its bucket properties can be of any
@@ -384,7 +380,7 @@ def original(value: Any) -> Any:
     return getattr(value, "_calls", value)
 
 
-def as_async(
+def as_async[W, T, A](
     function: Callable[[W], T], wrapper: Callable[[A, Runner], W], runner: Runner
 ) -> Callable[[A], Awaitable[T]]:
     """Adapt a user's blocking callback for an async method. Its argument gets a ``wrapper``."""

@@ -10,13 +10,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Coroutine, Generator, Iterable
 from types import coroutine
-from typing import TypeVar
 
 from dynamo_py.client.backends.in_threads import InterruptibleEvent
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.messages import Message
-
-T = TypeVar("T")
 
 
 class Wait:
@@ -102,7 +99,7 @@ def wait_for(wait: Wait) -> Generator[Wait]:
 
 
 @coroutine
-def run_until(task: Coroutine[Wait, None, T], moment: Moment) -> Generator[Wait, None, T]:
+def run_until[T](task: Coroutine[Wait, None, T], moment: Moment) -> Generator[Wait, None, T]:
     """Run ``task`` and return its result. Raises `TimeoutError` if ``moment`` passes first."""
     try:
         while True:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import mmh3
 import msgspec
@@ -54,9 +54,6 @@ ALONE_S = 5.0
 one node, which may be the cause."""
 REQUEST_S = 15.0
 """Timeout of one request. A single attempt gets 40 % of it, which is more than a node waits."""
-
-
-M = TypeVar("M", bound=Message)
 
 
 class FeedRequests(Asker, Protocol):
@@ -390,7 +387,7 @@ class FeedReader:
             self._problem = page.problem
         self._buffer_changes(page)
 
-    async def _ask(self, message: Request[M], timeout_s: float) -> M:
+    async def _ask[M: Message](self, message: Request[M], timeout_s: float) -> M:
         """Send a feed request. Raises `WrongState` if the nodes are too old to know it."""
         try:
             return await ask_for(self._requests, message, timeout_s=Patience(timeout_s))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Coroutine
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from dynamo_py.client.arguments import ClusterContact
 from dynamo_py.client.parts.pages import complete_page
@@ -14,8 +14,6 @@ from dynamo_py.wire.client.values import ScanPage
 
 if TYPE_CHECKING:
     from dynamo_py.client.parts.connection import WorkerConnection
-
-T = TypeVar("T")
 
 
 class LocalSource:
@@ -32,7 +30,7 @@ class LocalSource:
         """Explain why a part of this store cannot go to another process."""
         raise WrongState(self._why_local)
 
-    def run(self, task: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, task: Coroutine[Any, Any, T]) -> T:
         """Run a call of a synchronous store. Blocking would stall an asynchronous store's node."""
         if self._run is None:
             task.close()

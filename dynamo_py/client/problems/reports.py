@@ -36,7 +36,6 @@ SCOPE_BYTES_MAX = 300
 """A lock with a longer routing key is reported without its name."""
 
 P = ParamSpec("P")
-S = TypeVar("S")
 T = TypeVar("T")
 
 OnFailure = Callable[[DynamoError], None]
@@ -127,7 +126,7 @@ class ProblemReports:
         self._unsent, self.due_s = {}, math.inf
 
 
-def reported(
+def reported[S](
     operation: str, report: Callable[[S, str, DynamoError], None]
 ) -> Callable[
     [Callable[Concatenate[S, P], Awaitable[T]]], Callable[Concatenate[S, P], Coroutine[Any, Any, T]]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -24,9 +24,6 @@ MESSAGE_BYTES_MAX = LARGE_VALUE_BYTES // 2
 reserve memory on the node."""
 IN_FLIGHT_MAX = 8
 """Maximum number of batches in flight, so that a node can start on some while it commits others."""
-
-
-T = TypeVar("T")
 
 
 class NumberedValue(NamedTuple):
@@ -127,7 +124,7 @@ async def _send(
     return outcomes
 
 
-def by_node(
+def by_node[T](
     requests: Requests,
     items: Iterable[T],
     partition_and_size: Callable[[T], tuple[int, int]],

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import islice
-from typing import TypeVar
 
 from dynamo_py.client.routing.bulk_pacing import IN_FLIGHT_MAX
 from dynamo_py.client.routing.requests import Countdown, Requests
@@ -33,9 +32,6 @@ PROMPT_SHARE = 0.2
 
 _OUT_OF_TIME = (DeadlineExceeded, NodeUnavailable, QuorumNotMet)
 """The errors of a key whose coordinator or replicas have not answered in time."""
-
-K = TypeVar("K")
-R = TypeVar("R")
 
 
 class _Answered(Exception):
@@ -63,7 +59,7 @@ class OutageWatch:
         elif not self.is_paused and type(each_s := self._left()) is Patience:
             self.is_paused = self._is_silent = now_s - self._answered_s >= QUIET_SHARE * each_s
 
-    async def for_each(
+    async def for_each[K, R](
         self, keys: Sequence[K], call: Callable[[K], Awaitable[R]]
     ) -> dict[K, R | DynamoError]:
         """Run ``call`` for each key with bounded concurrency. Return each key's result or error."""
@@ -83,7 +79,7 @@ class OutageWatch:
             found |= dict.fromkeys(waiting, NodeUnavailable(text, outcome="not_applied"))
         return {key: found[key] for key in keys}
 
-    async def retry_in_turn(
+    async def retry_in_turn[K, R](
         self, found: dict[K, R | DynamoError], call: Callable[[K], Awaitable[R]]
     ) -> None:
         """Repeat ``call`` for one timed-out key of ``found`` at a time, and store its new result.
@@ -108,7 +104,7 @@ class OutageWatch:
             if isinstance(found[key], _OUT_OF_TIME):
                 return
 
-    async def _result_of(self, call: Callable[[K], Awaitable[R]], key: K) -> R | DynamoError:
+    async def _result_of[K, R](self, call: Callable[[K], Awaitable[R]], key: K) -> R | DynamoError:
         try:
             return await call(key)
         except DynamoError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 from dynamo_py.client.routing.pacing import WAIT_SHARE_MAX, BulkKind
 from dynamo_py.client.routing.requests import Countdown, Requests
@@ -13,11 +12,8 @@ from dynamo_py.errors import DynamoError, Overloaded, without_frames
 IN_FLIGHT_MAX = 64
 """Maximum number of keys that a bulk call such as `Bucket.delete_many` handles concurrently."""
 
-K = TypeVar("K")
-R = TypeVar("R")
 
-
-async def paced_bulk(
+async def paced_bulk[K, R](
     requests: Requests,
     name: str,
     prefix: bytes,

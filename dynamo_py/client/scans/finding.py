@@ -269,7 +269,7 @@ def _read_cursor(asked: Find, codec: str, cursor: str) -> tuple[Find, bytes, lis
     try:
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
         digest, last, postponed = msgspec.structs.astuple(_decode(packed))
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         raise InvalidRequest("not a cursor: pass the cursor of an earlier find") from None
     if digest == _digest(asked):
         return asked, last, postponed

@@ -228,7 +228,7 @@ def _decoded(cursor: str) -> tuple[int, bytes] | tuple[int, int, bytes]:
         # Restore the padding that `cursor_after` has stripped.
         packed = base64.b64decode(f"{cursor}{'=' * (-len(cursor) % 4)}", b"-_", validate=True)
         return _decode_old(packed) if packed[:1] == _OLD_CURSOR_MARKER else _decode(packed)
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         raise InvalidRequest("not a cursor: pass the cursor of an earlier scan") from None
 
 

@@ -129,7 +129,7 @@ def _values(field: str, text: str) -> list[Any]:
             parse_int=Decimal,
             parse_constant=Decimal,
         )
-    except (ValueError, RecursionError, InvalidOperation):
+    except ValueError, RecursionError, InvalidOperation:
         if is_compound and text.startswith("["):
             raise InvalidRequest(
                 f'find: the values for {field} are not a JSON array such as ["new", 5]'

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Generic, NoReturn, TypeVar
+from typing import NoReturn
 
 from dynamo_py.client.arguments import ClusterContact
 from dynamo_py.client.transport.connector import Connector
@@ -17,10 +17,8 @@ from dynamo_py.wire.client.buckets import BucketProperties
 CONTACT_NODES_MAX = 5
 """Maximum number of discovered addresses that a `ClusterContact` has in addition to the user's."""
 
-R = TypeVar("R", bound=ClientRuntime)
 
-
-class StoreClient(Generic[R]):
+class StoreClient[R: ClientRuntime]:
     """Composes a client. Its owner connects and closes it through `runtime`."""
 
     # Every get or put reads this, and `attrgetter` needs no Python call.

@@ -49,7 +49,7 @@ class Dispatcher:
         started = now = self._monotonic()
         try:
             deadline = started + timeout_s
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             raise no_timeout(timeout_s) from None
         session, retrier, pacing = self._session, self._retrier, self._pacing
         is_crowded = pacing.in_flight >= pacing.unpaced_max

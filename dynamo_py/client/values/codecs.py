@@ -149,7 +149,7 @@ def _why_no_json(value: Any) -> str:
 def _is_json_encodable(value: Any) -> bool:
     try:
         json.dumps(value)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return False
     return True
 
@@ -158,7 +158,7 @@ def _is_cbor_encodable(value: Any) -> bool:
     try:
         _check_depth(value, CBOR_DEPTH_MAX)
         cbor2.dumps(value)
-    except (cbor2.CBOREncodeError, ValueError):
+    except cbor2.CBOREncodeError, ValueError:
         return False
     return True
 
@@ -173,7 +173,7 @@ def _from_json(data: bytes) -> Any:
         value, end = _decode_start(text)
         if end == len(text):  # `loads` is half as fast, as it checks whitespace and encodings.
             return value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     try:
         return json.loads(data)

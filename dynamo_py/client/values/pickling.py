@@ -118,7 +118,7 @@ def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ..
     Pickler(by_value).dump(model)
     try:
         by_name = pickle.dumps(model)
-    except (pickle.PicklingError, AttributeError):
+    except pickle.PicklingError, AttributeError:
         by_name = b""  # Loading this fails, so the receiver uses ``by_value``.
     return _build_from_pickles, (build, by_name, by_value.getvalue())
 
@@ -127,7 +127,7 @@ def _build_from_pickles(build: Callable[[Any], Any], by_name: bytes, by_value: b
     """Prefer the classes that this process has, because its functions refer to them."""
     try:
         model = pickle.loads(by_name)
-    except (EOFError, AttributeError, ImportError):
+    except EOFError, AttributeError, ImportError:
         model = pickle.loads(by_value)
     return build(model)
 

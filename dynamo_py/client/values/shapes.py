@@ -250,7 +250,7 @@ def annotations_of(owner: object) -> dict[str, Any]:
     """Return the annotations of a class or function, or none if they cannot be resolved."""
     try:
         return get_type_hints(owner, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return {}
 
 

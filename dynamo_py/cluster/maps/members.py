@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import mmh3
 import msgspec
@@ -48,10 +48,6 @@ class Named(Protocol):
     @property
     def name(self) -> str:
         """The member's name."""
-
-
-T = TypeVar("T", bound=Named)
-V = TypeVar("V")
 
 
 class MemberMap:
@@ -167,7 +163,7 @@ class MemberMap:
         """Return whether ``node`` was removed. False for an unknown node, which may be new."""
         return node in self.removed
 
-    def without_removed(self, by_node: Mapping[bytes, V]) -> dict[bytes, V]:
+    def without_removed[V](self, by_node: Mapping[bytes, V]) -> dict[bytes, V]:
         """Return a copy of ``by_node`` without the entries of removed nodes."""
         return {node: value for node, value in by_node.items() if node not in self.removed}
 
@@ -244,7 +240,7 @@ def is_called(member: Named, name: str) -> bool:
     return name in (member.name, member.node.hex())
 
 
-def find_by_name_or_id(members: Iterable[T], name: str) -> T | None:
+def find_by_name_or_id[T: Named](members: Iterable[T], name: str) -> T | None:
     """Return the member with this name or hex id, or None. Raises `WrongState` if several match."""
     found = [member for member in members if is_called(member, name)]
     if len(found) > 1:

@@ -18,7 +18,7 @@ nodes, the floor is 0 and nothing is purged. `Membership` decides when to set a 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from dynamo_py.errors import WrongState
 from dynamo_py.wire.rights import EVERYTHING, Scopes
@@ -64,11 +64,7 @@ class Limit(NamedTuple):
             )
 
 
-Key = TypeVar("Key")
-E = TypeVar("E", bound=Entry)
-
-
-class VersionedMap(Generic[Key, E]):
+class VersionedMap[Key, E: Entry]:
     """An immutable map of versioned entries. Every change produces a new map."""
 
     __slots__ = ("_by_key",)

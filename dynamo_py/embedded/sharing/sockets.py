@@ -56,7 +56,7 @@ def connect_unix(directory: Path) -> socket.socket | None:
         with _short_path(directory) as path:
             try:
                 connected.connect(path)
-            except (FileNotFoundError, ConnectionError, BlockingIOError):
+            except FileNotFoundError, ConnectionError, BlockingIOError:
                 return None
         on_failure.pop_all()
         return connected
@@ -108,7 +108,7 @@ class UnixListening:
             await event_loop().wait_readable(self._socket.fileno())
             try:
                 connected, _ = self._socket.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 continue
             except OSError:  # For example, the application has used up all file descriptors.
                 await trio.sleep(ACCEPT_RETRY_S)

@@ -5,16 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from random import Random
-from typing import Generic, TypeVar
 
 from dynamo_py.net.links.dialing import Dialer
 from dynamo_py.net.links.link import LinkCore
 from dynamo_py.net.links.on_demand import FAILURE_S, DialQueue, LinkUsage
 
-L = TypeVar("L", bound=LinkCore)
 
-
-class Destination(Dialer, Generic[L]):
+class Destination[L: LinkCore](Dialer):
     """One address, and the link to it if there is one."""
 
     link: L | None = None

@@ -41,7 +41,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, stated_cause
 from dynamo_py.net.tcp.sockets import Endpoint, HandshakeRefused, numeric_address
@@ -76,9 +76,6 @@ NEXT_ENDPOINT_S = 0.5
 RFC 8305 recommends 0.25 s for a TCP connection alone. Here the wait includes the handshake, and a
 busy node should not be sent additional handshakes.
 """
-
-T = TypeVar("T")
-P = TypeVar("P", bound=str)
 
 
 class DialFailure(NamedTuple):
@@ -131,7 +128,7 @@ class Dialer:
         self._replaced = self._replaced + 1 if self.is_dialing else 0
         self.is_dialing = self._is_looking_up = True
 
-    def found(self, endpoints: Iterable[P]) -> list[P]:
+    def found[P: str](self, endpoints: Iterable[P]) -> list[P]:
         """Record that the address resolved to ``endpoints``, and return them in dialing order."""
         self._started_s, self._is_looking_up = self._monotonic(), False
         # False sorts first, so the endpoint that worked last time is tried first.
@@ -234,7 +231,7 @@ class Dialer:
         return self._monotonic() - self._started_s > after_s * (1 << doublings)
 
 
-class HappyEyeballs(Generic[T]):
+class HappyEyeballs[T]:
     """Decides which endpoint to try next while earlier endpoints are still pending (RFC 8305)."""
 
     def __init__(self, endpoints: Iterable[T], monotonic: Callable[[], float]) -> None:

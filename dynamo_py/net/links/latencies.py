@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Hashable, Iterable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 SLOW_FACTOR = 3.0
 SLOW_S = 0.03
@@ -57,8 +56,6 @@ faster reply. The two factors cancel out when 5 % of the replies are slower than
 P95_S_MIN = 0.0001
 P95_S_MAX = 10.0
 P95_S_FIRST = 0.05
-
-Name = TypeVar("Name", bound=Hashable)
 
 
 class _Peer:
@@ -106,7 +103,7 @@ class _Peer:
             self.p95_s *= P95_DOWN
 
 
-class Latencies(Generic[Name]):
+class Latencies[Name: Hashable]:
     """The latencies of peers, under any hashable names. Use it only in the event loop's thread."""
 
     def __init__(self) -> None:

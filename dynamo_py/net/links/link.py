@@ -61,7 +61,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import repeat
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -158,10 +158,10 @@ OnNthReply = Callable[[int, Message | DynamoError], None]
 Reply = tuple[int, Message, int]
 """A request's id, the message that answers the request, and additional flags for its frame."""
 
-L = TypeVar("L", bound="LinkCore")
 
-
-def one_by_one(handle: Callable[[L, Frame], None]) -> Callable[[L, Sequence[Frame]], None]:
+def one_by_one[L: "LinkCore"](
+    handle: Callable[[L, Frame], None],
+) -> Callable[[L, Sequence[Frame]], None]:
     """Turn a handler of single requests into a `LinkOwner.handle` callback."""
 
     def handle_each(link: L, frames: Sequence[Frame]) -> None:

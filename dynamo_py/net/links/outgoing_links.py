@@ -19,7 +19,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from functools import partial
 from random import Random
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded
@@ -52,8 +52,6 @@ GRACE_HANDSHAKES = 4
 """A slow node gets this multiple of that handshake's duration instead, to work off its queue."""
 ANOTHER_NODE = "another node answers there"
 
-L = TypeVar("L", bound=LinkCore)
-
 
 class Event(Protocol):
     """The interface that `trio.Event` and `asyncio.Event` share."""
@@ -71,7 +69,7 @@ Cancel = Callable[[], object]
 """A function that cancels a task."""
 
 
-class OutgoingLinks(Generic[L]):
+class OutgoingLinks[L: LinkCore]:
     """All outgoing links of one node or client. A subclass provides the I/O and the tasks."""
 
     _event: Callable[[], Event]

@@ -16,7 +16,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import outcome
 import trio
@@ -55,8 +55,6 @@ from dynamo_py.runtime.loop.uring import syncing_by_uring
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.process_limits import explanation, has_spare_descriptors
 from dynamo_py.wire.reasons.sentences import no_answer_within
-
-T = TypeVar("T")
 
 CONNECT_S_MIN = 1.3
 """The connect timeout is chosen at random between this value and `CONNECT_S`.
@@ -97,7 +95,7 @@ def real_environment() -> Environment:
     )
 
 
-async def in_thread(work: Callable[[], T]) -> T:
+async def in_thread[T](work: Callable[[], T]) -> T:
     """Run ``work()`` in one of trio's worker threads. Cancellation waits until the work is done.
 
     `trio.to_thread.run_sync` would also set up a limiter, a thread name and a context. That

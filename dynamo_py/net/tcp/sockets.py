@@ -157,7 +157,7 @@ def unacknowledged_bytes(connected: socket.socket) -> int:
         if sys.platform == "darwin":
             return connected.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
         return int.from_bytes(ioctl(connected, TIOCOUTQ, bytes(4)), sys.byteorder)
-    except (OSError, ValueError):  # ValueError means that this process has closed the socket.
+    except OSError, ValueError:  # ValueError means that this process has closed the socket.
         return 0
 
 
@@ -168,7 +168,7 @@ def path_stats(connected: socket.socket) -> PathStats:
     try:
         info = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
         round_trip_us, retransmitted, packets, duplicates = _TCP_INFO.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return PathStats()
     # A late acknowledgement causes a retransmission too, which the peer reports as a duplicate.
     return PathStats(packets, max(0, retransmitted - duplicates), round_trip_us / 1e6)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import NamedTuple, Protocol, TypeAlias
 
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import DynamoError
@@ -126,9 +126,6 @@ class Group(ABC):
         """Pass the outcomes to the callers that wait for them."""
 
 
-G = TypeVar("G", bound=Group)
-
-
 class Batch:
     """A batch of requests: its unanswered groups, their messages to replicas, and their timer.
 
@@ -174,7 +171,7 @@ class Batch:
         else:
             self._local_work.append(call)
 
-    def send(self, *steps: tuple[float, Callable[[G], None]]) -> None:
+    def send[G: Group](self, *steps: tuple[float, Callable[[G], None]]) -> None:
         """Send the collected messages, and schedule ``steps`` for the groups that have to wait.
 
         Each step is a (delay in seconds, function) pair. After the delay, the function is called

@@ -9,7 +9,6 @@ Gets that are decided by consensus omit the entries themselves
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -20,15 +19,13 @@ from dynamo_py.wire.client.buckets import STRONG_KEYS
 from dynamo_py.wire.client.values import Fetched
 from dynamo_py.wire.messages import Message
 
-R = TypeVar("R", bytes, bytes | None)
-
 
 def covers_strong_keys(prefix: bytes) -> bool:
     """Return whether a routing key that starts with ``prefix`` can be strong."""
     return STRONG_KEYS.startswith(prefix[: len(STRONG_KEYS)])
 
 
-def public_records(prefix: bytes, records: list[R]) -> list[R]:
+def public_records[R: (bytes, bytes | None)](prefix: bytes, records: list[R]) -> list[R]:
     """Return the records of a page of the keys with ``prefix``, without their entries."""
     if not covers_strong_keys(prefix):
         return records

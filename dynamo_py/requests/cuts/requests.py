@@ -155,7 +155,7 @@ class SnapshotRequests:
         pages = (self._replica.scan(at, b"", 1, with_prefix(STRONG_KEYS)) for at in partitions)
         try:
             return any(page.rows or page.damaged_keys for page in pages)
-        except (Damaged, StorageError):
+        except Damaged, StorageError:
             return True
 
     def _take(self, asked: TakeSnapshot, reply: OnReply) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -31,8 +30,6 @@ UNTRIED_S = 0.5
 """How much longer a deferred partition waits for a node that has never been late for this node."""
 ROUND_SHARE = 0.5
 """The fraction of a page's remaining time that one round may take."""
-
-M = TypeVar("M", bound=Message)
 
 
 class LateReplies:
@@ -113,7 +110,7 @@ class Rounds:
         forked.silent |= self.silent
         return forked
 
-    async def ask(
+    async def ask[M: Message](
         self,
         requests: Mapping[bytes, Message],
         kind: type[M],
@@ -174,7 +171,9 @@ class Rounds:
         return _of_kind(replies, kind)
 
 
-def _of_kind(replies: Mapping[bytes, Message | DynamoError], kind: type[M]) -> dict[bytes, M]:
+def _of_kind[M: Message](
+    replies: Mapping[bytes, Message | DynamoError], kind: type[M]
+) -> dict[bytes, M]:
     return {node: reply for node, reply in replies.items() if isinstance(reply, kind)}
 
 

@@ -128,13 +128,13 @@ class Proposals:
             row = self._store.get(Space.META, partition, _BALLOT)
             if row is not None:
                 acceptor.promise = Promise(*_decoder.decode(row))
-        except (Damaged, msgspec.MsgspecError):
+        except Damaged, msgspec.MsgspecError:
             self._report_damage(partition, [_BALLOT])
         may_have_seal = acceptor.promise.ballot or partition in self._damaged_rows
         try:
             if may_have_seal and (row := self._store.get(Space.META, partition, _SEAL)):
                 acceptor.seal = msgspec.msgpack.decode(row, type=int)
-        except (Damaged, msgspec.MsgspecError):
+        except Damaged, msgspec.MsgspecError:
             self._report_damage(partition, [_SEAL])
         # A proposal's row has the key `PROPOSAL` + routing key, so these rows are adjacent.
         start: bytes | None = PROPOSAL

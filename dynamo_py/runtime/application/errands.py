@@ -52,7 +52,7 @@ class Errands:
         if self._calls and not self._working.locked():
             try:
                 threading.Thread(target=self._work, name=self._thread_name, daemon=True).start()
-            except (RuntimeError, MemoryError):
+            except RuntimeError, MemoryError:
                 return False
         return True
 

@@ -10,10 +10,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class _ThisThread(threading.local):
@@ -39,7 +35,7 @@ def serving_node(node: object) -> Iterator[None]:
         this_thread.node = before
 
 
-def for_node(work: Callable[P, T], node: object = None) -> Callable[P, T]:
+def for_node[**P, T](work: Callable[P, T], node: object = None) -> Callable[P, T]:
     """Return a function that runs ``work`` for ``node``, by default the current thread's node."""
     served = this_thread.node if node is None else node
 

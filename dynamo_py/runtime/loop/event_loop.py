@@ -17,7 +17,6 @@ import selectors
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -37,8 +36,6 @@ TRIO_DELAY_S = 0.005
 NODE_TRIO_DELAY_S = 0.05
 """The argument of `EventLoop.delay_idle_trio` in a process that runs only nodes. It can be longer,
 because a node's tasks seldom wait for an event that the loop cannot see."""
-
-T = TypeVar("T")
 
 
 class _TrioIdleness(trio.abc.Instrument):
@@ -271,7 +268,7 @@ def current_phases() -> PhaseQueues:
         return event_loop().phases
 
 
-def run_alone(main: Callable[..., Awaitable[T]], *args: object) -> T:
+def run_alone[T](main: Callable[..., Awaitable[T]], *args: object) -> T:
     """Run ``main`` like `trio.run`, in a process that has nothing but nodes or clients.
 
     Such a process can keep the garbage collector's pauses short, and delay trio while it is idle.
@@ -280,7 +277,7 @@ def run_alone(main: Callable[..., Awaitable[T]], *args: object) -> T:
         return trio.run(_run_alone, main, args)
 
 
-async def _run_alone(main: Callable[..., Awaitable[T]], args: tuple[object, ...]) -> T:
+async def _run_alone[T](main: Callable[..., Awaitable[T]], args: tuple[object, ...]) -> T:
     loop = event_loop()
     if HAS_GENERATIONS:
         loop.new_objects = NewObjects(RealClock.monotonic)

@@ -57,7 +57,7 @@ def _ring() -> _Ring | None:
         native = _extension("caio._native")  # An optional dependency, for Linux only.
         # The ring needs room for only one operation, because syncs run one at a time.
         return _Ring(native.RingContext(1), native.Operation)
-    except (ImportError, AttributeError, OSError):
+    except ImportError, AttributeError, OSError:
         return None
 
 
@@ -123,7 +123,7 @@ class _Ring:
         """Submit the queued operation. Return False if the kernel cannot accept it right now."""
         try:
             self._context.flush()
-        except (BlockingIOError, InterruptedError, MemoryError):
+        except BlockingIOError, InterruptedError, MemoryError:
             return False
         except OSError as error:  # caio's error has no errno.
             self._end(OSError(errno.EIO, f"io_uring: {error}"))

@@ -159,7 +159,7 @@ def _is_journal(stream: TextIO) -> bool:
     """Return whether ``stream`` leads to the journal. A redirected child has the variable too."""
     try:
         status = os.fstat(stream.fileno())
-    except (AttributeError, OSError, ValueError):  # The stream is missing, or is not a file.
+    except AttributeError, OSError, ValueError:  # The stream is missing, or is not a file.
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
 

@@ -263,5 +263,5 @@ def _descriptor_of(stream: TextIO) -> int:
     """Return the stream's file descriptor, or -1 if it has none."""
     try:
         return stream.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return -1

@@ -28,7 +28,7 @@ def excerpt(value: object) -> str:
         value = value[:EXCERPT_CHARACTERS_MAX] + value[-EXCERPT_CHARACTERS_MAX:]  # type: ignore[operator]
     try:
         return shortened(repr(value))
-    except (RecursionError, ValueError):  # Python refuses to print a huge integer.
+    except RecursionError, ValueError:  # Python refuses to print a huge integer.
         return f"a huge {type(value).__name__}"
 
 

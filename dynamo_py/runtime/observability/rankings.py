@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 KEYS_BYTES_MAX = 2 * 1024 * 1024
 """Maximum total size of the keys in one `RankedKeys`."""
 
-K = TypeVar("K")
-V = TypeVar("V")
 
-
-def drop_lower_half(table: dict[K, V], rank: Callable[[V], float]) -> None:
+def drop_lower_half[K, V](table: dict[K, V], rank: Callable[[V], float]) -> None:
     """Remove the half of the entries whose values rank lowest. O(n log n)."""
     for key in sorted(table, key=lambda key: rank(table[key]))[: len(table) // 2]:
         del table[key]
 
 
-class RankedKeys(Generic[V]):
+class RankedKeys[V]:
     """A value for each of at most ``keys_max`` keys, whose total size is bounded too."""
 
     def __init__(self, keys_max: int, rank: Callable[[V], float]) -> None:

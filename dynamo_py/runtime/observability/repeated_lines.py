@@ -13,7 +13,6 @@ is logged. This module does no I/O, and the caller passes in the time.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -24,10 +23,8 @@ FACTS_MAX = 10
 MESSAGES_MAX = 100
 """Maximum number of messages that are tracked separately. Further messages count as one message."""
 
-Line = TypeVar("Line")
 
-
-class HeldBackLines(msgspec.Struct, Generic[Line], frozen=True):
+class HeldBackLines[Line](msgspec.Struct, frozen=True):
     """A summary of the repeats of one log line that were held back."""
 
     last: Line
@@ -36,7 +33,7 @@ class HeldBackLines(msgspec.Struct, Generic[Line], frozen=True):
     """The time since a line of this kind was last written."""
 
 
-class _Kind(msgspec.Struct, Generic[Line]):
+class _Kind[Line](msgspec.Struct):
     last: Line
     last_s: float
     written_s: float
@@ -44,7 +41,7 @@ class _Kind(msgspec.Struct, Generic[Line]):
     """The number of lines held back since ``written_s``."""
 
 
-class RepeatedLines(msgspec.Struct, Generic[Line]):
+class RepeatedLines[Line](msgspec.Struct):
     """Tracks the log lines of the last ``period_s`` by message and fields, to detect repeats."""
 
     pause_s: float = PAUSE_S

@@ -7,53 +7,49 @@ recorder returns the component unchanged, so tracing costs nothing while it is d
 
 from __future__ import annotations
 
-from typing import TypeVar
-
-T = TypeVar("T")
-
 
 class Recorder:
     """The default recorder, which traces nothing and returns each component unchanged."""
 
-    def requests(self, requests: T) -> T:
+    def requests[T](self, requests: T) -> T:
         """Trace a client's requests (`dynamo_py.client.routing.requests.Requests`)."""
         return requests
 
-    def links(self, links: T) -> T:
+    def links[T](self, links: T) -> T:
         """Send the trace context with each request (`dynamo_py.net.links.links.Links`)."""
         return links
 
-    def timers(self, timers: T) -> T:
+    def timers[T](self, timers: T) -> T:
         """Carry the trace context into timer callbacks (`dynamo_py.runtime.loop.timers.Timers`)."""
         return timers
 
-    def handler(self, handler: T) -> T:
+    def handler[T](self, handler: T) -> T:
         """Make a handler, which takes a link and frames, continue the trace of each frame."""
         return handler
 
-    def coordinator(self, coordinator: T) -> T:
+    def coordinator[T](self, coordinator: T) -> T:
         """Trace gets and puts (`dynamo_py.requests.coordinator.coordinator.Coordinator`)."""
         return coordinator
 
-    def commits(self, commits: T, coordinator: object) -> T:
+    def commits[T](self, commits: T, coordinator: object) -> T:
         """Trace commits (`dynamo_py.requests.strong.transactions.commits.CommitCoordinator`).
 
         ``coordinator`` is the same node's result of `coordinator`, which sees requests arrive.
         """
         return commits
 
-    def steps(self, coordinator: T) -> T:
+    def steps[T](self, coordinator: T) -> T:
         """Trace the steps that a commit passes to its node's coordinator."""
         return coordinator
 
-    def replicas(self, replicas: T) -> T:
+    def replicas[T](self, replicas: T) -> T:
         """Trace the requests that a replica receives from coordinators.
 
         See `dynamo_py.server.peers.replica_requests.ReplicaRequests`.
         """
         return replicas
 
-    def routes(self, routes: T) -> T:
+    def routes[T](self, routes: T) -> T:
         """Trace HTTP requests (`dynamo_py.server.http.serving.routes.Routes`)."""
         return routes
 

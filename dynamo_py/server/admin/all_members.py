@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import TypeVar, cast
+from typing import cast
 
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView
@@ -21,10 +21,8 @@ from dynamo_py.wire.peer.membership import GetNodeFacts, NodeFacts
 ANSWER_S = 1.0
 """How long to wait for each member's reply."""
 
-M = TypeVar("M", bound=Message)
 
-
-async def ask_members(
+async def ask_members[M: Message](
     peers: PeerAsking, view: ClusterView, nodes: Iterable[bytes], message: Request[M]
 ) -> dict[bytes, M]:
     """Send ``message`` to ``nodes`` concurrently, and return their replies by node id.
@@ -47,7 +45,7 @@ async def stats_of_all(peers: PeerAsking, view: ClusterView) -> dict[bytes, Node
     return {node: found.get(node) for node in view.nodes}
 
 
-async def report_of_all(peers: PeerAsking, view: ClusterView, asked: Request[M]) -> M:
+async def report_of_all[M: Message](peers: PeerAsking, view: ClusterView, asked: Request[M]) -> M:
     """Send ``asked`` to all members that are up, and merge their replies into one report.
 
     The report's ``silent`` field names the members that did not reply.
@@ -62,7 +60,7 @@ def silent_among(view: ClusterView, found: Collection[bytes]) -> list[str]:
     return sorted(seen.name for seen in view.nodes.values() if seen.node not in found)
 
 
-def joined(kind: type[M], reports: Sequence[M], silent: list[str]) -> M:
+def joined[M: Message](kind: type[M], reports: Sequence[M], silent: list[str]) -> M:
     """Merge several reports into one, by summing numbers and by concatenating and sorting lists.
 
     Every such report has the field ``silent``, for the members that did not reply.

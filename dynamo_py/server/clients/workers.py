@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
-from typing import Generic, TypeVar
 
 import trio
 
@@ -16,10 +15,8 @@ from dynamo_py.runtime.loop.signal import Signal
 IDLE_MAX = 256
 """Maximum number of idle tasks in the pool. Each uses about 10 KiB."""
 
-J = TypeVar("J")
 
-
-class _Slot(Generic[J]):
+class _Slot[J]:
     """Holds the next job of a task."""
 
     __slots__ = ("job", "woken")
@@ -39,7 +36,7 @@ class _Slot(Generic[J]):
         return job
 
 
-class Workers(Generic[J]):
+class Workers[J]:
     """Executes each job in a pooled task while `run` is running.
 
     The pool grows as needed, so the caller must limit the number of concurrent jobs.

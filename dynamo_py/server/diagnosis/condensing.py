@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence, Sized
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_py.server.diagnosis.findings import Finding
 from dynamo_py.server.diagnosis.machines import Machines
@@ -21,8 +21,6 @@ _WORD = re.compile(r"[^\s,:;`()]+")
 _FIGURE = re.compile(r"\b\d[\d,.]*( (ms|s|min|h|d|B|[KMGT]iB)\b)?")
 _ENDING = re.compile(r"(ies|y|s)\b")
 """Matches the endings in which a singular differs from its plural."""
-
-T = TypeVar("T")
 
 
 class _NodeCulprit(NamedTuple):
@@ -140,7 +138,7 @@ def _pattern(text: str, names: Container[str]) -> str:
     return _ENDING.sub("", _FIGURE.sub("", unnamed))
 
 
-def _groups(items: Iterable[T], likeness: Callable[[T], Hashable]) -> list[list[T]]:
+def _groups[T](items: Iterable[T], likeness: Callable[[T], Hashable]) -> list[list[T]]:
     """Group the items whose ``likeness`` is equal, if there are more than `NAMED_MAX` of them.
 
     Every other item is returned as a group of one.

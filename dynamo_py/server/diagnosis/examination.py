@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import trio
 
@@ -69,13 +69,11 @@ ADDRESSES_MAX = 128
 _UNANSWERED = (DeadlineExceeded, NodeUnavailable, Overloaded, ProtocolError)
 """The errors of nodes that hang, are busy, or run a release without the report."""
 
-M = TypeVar("M", bound=Message)
-
 
 class ReportSource(Protocol):
     """Sends a request to a node, and returns the reply."""
 
-    async def __call__(self, message: Request[M], /) -> M: ...
+    async def __call__[M: Message](self, message: Request[M], /) -> M: ...
 
 
 async def examine(requests: Requests, timeout_s: float) -> Situation:
@@ -97,7 +95,7 @@ async def examine(requests: Requests, timeout_s: float) -> Situation:
     best_first = sorted(vitals, key=partial(_isolation, Machines(status.nodes)))
     reporters = [addresses[each.node] for each in best_first if each.node in addresses]
 
-    async def ask(message: Request[M], /) -> M:
+    async def ask[M: Message](message: Request[M], /) -> M:
         with trio.move_on_after(DIRECT_S):
             for address in reporters:
                 with suppress(DynamoError):
@@ -215,7 +213,7 @@ async def situation_with(
     """
     unanswered: list[str] = []
 
-    async def report(message: Request[M], default: M) -> M:
+    async def report[M: Message](message: Request[M], default: M) -> M:
         try:
             return await ask(message)
         except _UNANSWERED:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_py.server.diagnosis.distances import may_leave_region, slower_link
 from dynamo_py.wire.client.activity import PAST_STEP_S
@@ -60,8 +60,6 @@ OF_ONE_NODE = frozenset(("DynamoError", "HTTP 500", "HTTP 503"))
 OF_NODES = OF_DISKS | OF_ONE_NODE
 _NEVER_NORMAL = frozenset(("CursorExpired", "SnapshotLost", "TooManySiblings"))
 """The errors that end a reader or a writer, so that it may not repeat them."""
-
-K = TypeVar("K", bound=Hashable)
 
 
 class Suffering(Enum):
@@ -143,7 +141,7 @@ class Symptom(NamedTuple):
         """Whether only the clients themselves have noticed the problems."""
         return all(each.problem.is_reported for each in self.seen)
 
-    def ranked(self, name_of: Callable[[NodeProblem], K]) -> list[tuple[K, int]]:
+    def ranked[K: Hashable](self, name_of: Callable[[NodeProblem], K]) -> list[tuple[K, int]]:
         """Count the affected requests by name, the most frequent first. Skip empty names."""
         counts: Counter[K] = Counter()
         for each in self.seen:
@@ -151,7 +149,7 @@ class Symptom(NamedTuple):
                 counts[name] += each.total
         return counts.most_common()
 
-    def main(self, name_of: Callable[[NodeProblem], K]) -> K | None:
+    def main[K: Hashable](self, name_of: Callable[[NodeProblem], K]) -> K | None:
         """Return the name that has `MAIN_SHARE` of the affected requests, if any."""
         ranked = self.ranked(name_of)
         return ranked[0][0] if ranked and ranked[0][1] >= MAIN_SHARE * self.total else None

@@ -138,7 +138,7 @@ class ArcReader:
                 return pages, partition
             try:
                 page = found or read(partition)
-            except (Damaged, DamagedStore):
+            except Damaged, DamagedStore:
                 # An incomplete page makes this partition unfit, and the others are still read.
                 page = Page([], None, [], complete=False)
             if found is None:

@@ -354,7 +354,7 @@ class ReplicaRequests:
             page = self._index.page(asked, unindexed)
             # If the query matches nothing, report the types of values that the index does have.
             shapes = [] if not page or page.entries or asked.start else self._index.shapes(asked)
-        except (Damaged, DamagedStore):
+        except Damaged, DamagedStore:
             page = None  # The coordinator then asks other nodes, or scans the records.
         parts = self._index.parts
         # The index is complete for the partitions below this number.

@@ -16,14 +16,13 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from dynamo_py.storage.engines.sqlite_blobs import open_large_value
 from dynamo_py.storage.engines.sqlite_file import open_reader, translated_in_use
 from dynamo_py.storage.engines.sqlite_rows import LARGE_VALUE, record_checksum
 
 Row: TypeAlias = tuple[Any, ...]
-T = TypeVar("T")
 
 
 class SnapshotReader:
@@ -116,7 +115,7 @@ class SnapshotReader:
 
         return self.consume(statement, parameters, take)
 
-    def consume(
+    def consume[T](
         self, statement: str, parameters: Sequence[object], take: Callable[[Iterator[Row]], T]
     ) -> T:
         """Pass a query's rows to ``take``, which may stop early, and return its result."""

@@ -80,7 +80,7 @@ class TableFile:
                     connection = self._reopen(number, version)
                 return connection.look_up(partition, key)
             # SQLite's message may quote damaged text, and a damaged length can exhaust the memory.
-            except (sqlite3.Error, UnicodeDecodeError, MemoryError):
+            except sqlite3.Error, UnicodeDecodeError, MemoryError:
                 return UNKNOWN
 
     def _reopen(self, number: int, version: int) -> _Connection:

@@ -24,7 +24,7 @@ class GroupMarker:
         try:
             self.is_set = store.get(*_ADDRESS) is not None
             is_outdated = self.is_set and not is_current(store)
-        except (Damaged, StorageError):
+        except Damaged, StorageError:
             # An unreadable marker must be removed, and `clear` removes only a marker that is set.
             self.is_set = is_outdated = True
         if is_outdated:

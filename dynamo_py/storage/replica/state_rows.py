@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
 from dynamo_py.errors import Damaged
 from dynamo_py.storage.engine import Space
-
-T = TypeVar("T")
-D = TypeVar("D")
 
 
 class ReadableRows(Protocol):
@@ -22,7 +19,7 @@ class ReadableRows(Protocol):
         ...
 
 
-def load_state(
+def load_state[T, D](
     store: ReadableRows,
     key: bytes,
     decode: Callable[[bytes], T],
@@ -40,5 +37,5 @@ def load_state(
     try:
         row = store.get(Space.META, partition, key)
         return missing if row is None else decode(row)
-    except (Damaged, msgspec.MsgspecError):
+    except Damaged, msgspec.MsgspecError:
         return damaged

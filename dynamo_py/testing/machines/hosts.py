@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 import trio
@@ -43,8 +43,6 @@ from dynamo_py.testing.machines.reads import SimulatedReads
 from dynamo_py.testing.machines.trace_hash import TraceHash
 from dynamo_py.testing.machines.virtual_time import Scheduler
 from dynamo_py.wire.levels import LEVEL, LEVEL_WITH_FORMER_LOGS, LEVEL_WITH_SCRUBS
-
-T = TypeVar("T")
 
 COMMIT_S = 0.0005
 """The mean duration of a commit."""
@@ -481,7 +479,7 @@ class Host:
         self._world.trace.note("retired", self.name)
         self._world.network.cut_off(self.machine, silently=False)
 
-    async def _offload(self, work: Callable[[], T]) -> T:
+    async def _offload[T](self, work: Callable[[], T]) -> T:
         """Run disk ``work`` at a random point within a simulated commit's duration, so that a crash
         can come before or after it."""
         takes_s = self._latency.expovariate(1 / COMMIT_S) + sum(self.disk_delays_s)

@@ -44,7 +44,7 @@ from errno import EADDRINUSE, EADDRNOTAVAIL, ECONNREFUSED
 from functools import partial
 from heapq import heappop, heappush
 from math import ceil, inf
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from zlib import crc32
 
 import trio
@@ -75,7 +75,6 @@ from dynamo_py.testing.machines.bottleneck import Bottleneck
 from dynamo_py.testing.machines.process_loop import ProcessLoop
 from dynamo_py.testing.machines.processor import Processor
 
-T = TypeVar("T")
 Pair = tuple[str, str]
 """One direction of a link, as (source host, target host)."""
 
@@ -359,7 +358,7 @@ class Events:
         """The time of the next call, or `inf` if there is none."""
         return self._entries[0][0] if self._entries else inf
 
-    def add(self, due: float, action: Callable[[T], None], argument: T) -> None:
+    def add[T](self, due: float, action: Callable[[T], None], argument: T) -> None:
         """Call ``action(argument)`` at ``due``, or as soon as possible if that has passed."""
         self._number += 1
         heappush(self._entries, (due, self._number, action, argument))

@@ -48,7 +48,7 @@ from itertools import count
 from math import inf
 from operator import attrgetter
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from trio._core import _run
@@ -62,8 +62,6 @@ from dynamo_py.testing.machines.metering import metered
 from dynamo_py.testing.machines.processor import Processor
 from dynamo_py.testing.machines.randomness import Streams
 from dynamo_py.testing.machines.turns import ProcessorTurns
-
-T = TypeVar("T")
 
 NAMES_SHOWN_MAX = 20
 TURNS_PER_POLL = 64
@@ -88,7 +86,7 @@ class Stuck(Exception):
         super().__init__(f"at {at_s} s all tasks wait, with no deadline: {shown}{rest}{hosts}")
 
 
-def run_in_virtual_time(main: Callable[[Scheduler], Awaitable[T]], *, seed: int) -> T:
+def run_in_virtual_time[T](main: Callable[[Scheduler], Awaitable[T]], *, seed: int) -> T:
     """Run ``main(scheduler)`` in a new trio run with virtual time, and return its result.
 
     Time starts at 0, and waiting takes no real time. A process can have only one such run at a
@@ -259,7 +257,7 @@ class Scheduler:
         for host in list(self._withheld):
             self.resume(host)
 
-    async def _main(self, main: Callable[[Scheduler], Awaitable[T]]) -> T:
+    async def _main[T](self, main: Callable[[Scheduler], Awaitable[T]]) -> T:
         """Install this scheduler, then run ``main``. This is the main task of the trio run."""
         self._install()
         try:

@@ -7,7 +7,6 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
@@ -18,9 +17,6 @@ from dynamo_py.testing.faults import COMMAND_RETRY_S
 from dynamo_py.testing.machines.hosts import Host
 from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads import Client, Workload
-
-T = TypeVar("T")
-W = TypeVar("W", bound=Workload)
 
 STALL_TIMEOUT_S = 120.0
 """Maximum time that a scenario waits for the cluster to finish a step."""
@@ -53,7 +49,7 @@ class Testbed:
         """The hosts whose nodes have not left the cluster for good."""
         return [host for host in self.sim.hosts if not host.is_retired]
 
-    def add(self, workload: W) -> W:
+    def add[W: Workload](self, workload: W) -> W:
         """Add ``workload`` to the workloads that the run checks at its end, and return it."""
         self.workloads.append(workload)
         return workload
@@ -108,6 +104,6 @@ class Testbed:
         await self.converge()
 
 
-async def concurrently(items: Sequence[T], action: Callable[[T], Awaitable[None]]) -> None:
+async def concurrently[T](items: Sequence[T], action: Callable[[T], Awaitable[None]]) -> None:
     """Call ``action`` for each of ``items`` concurrently."""
     await for_each(items, action, at_once=len(items))

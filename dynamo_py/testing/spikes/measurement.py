@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from typing import TypeVar
 from unittest.mock import patch
 
 import msgspec
@@ -24,8 +23,6 @@ from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.spikes.calls import KINDS, VALUE, SpikeCaller
 from dynamo_py.testing.spikes.http_client import HttpClient
 from dynamo_py.testing.spikes.load import SimulatedLoad
-
-T = TypeVar("T")
 
 PARTITIONS = 16
 HTTP_PORT = 7702
@@ -118,7 +115,7 @@ def run_spike(spike: Spike, *, seed: int = 1, nodes: int = 3) -> SpikeResult:
     return run_with_http(lambda sim: measure(sim, spike), seed=seed, nodes=nodes)
 
 
-def run_with_http(main: Callable[[Simulation], Awaitable[T]], *, seed: int, nodes: int) -> T:
+def run_with_http[T](main: Callable[[Simulation], Awaitable[T]], *, seed: int, nodes: int) -> T:
     """Run ``main`` on a simulated cluster whose nodes also serve HTTP."""
 
     async def start_hosts(sim: Simulation) -> None:

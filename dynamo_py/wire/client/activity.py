@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -209,9 +209,6 @@ class Activity(Message, frozen=True):
     """The names of the members that did not reply."""
 
 
-_OfKey = TypeVar("_OfKey", KeyFigure, KeyClient, HeldLock, SlowRequest)
-
-
 def _visible_activity(user: str, rights: Rights, asked: Message, answer: Activity) -> Activity:
     if EVERYTHING in rights.read:
         return answer
@@ -234,7 +231,9 @@ def _with_readable_keys(node: NodeActivity, rights: Rights) -> NodeActivity:
     Error messages are removed too, because they can mention any key.
     """
 
-    def readable(keys: list[_OfKey]) -> list[_OfKey]:
+    def readable[OfKey: (KeyFigure, KeyClient, HeldLock, SlowRequest)](
+        keys: list[OfKey],
+    ) -> list[OfKey]:
         return [each for each in keys if each.key.startswith(rights.read)]
 
     def may_read(bucket: str) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -600,10 +600,7 @@ class DeleteMany(Request[StoredMany], frozen=True):
         )
 
 
-W = TypeVar("W", bound=Message)
-
-
-def repeated(write: W, more: int, passed_s: float) -> W:
+def repeated[W: Message](write: W, more: int, passed_s: float) -> W:
     """Return a copy of ``write`` for a retry.
 
     ``more`` is added to its ``attempt``, and ``passed_s`` seconds are added to its ``age_ms``. The

@@ -6,23 +6,19 @@ its cause carries the words that dyn-cli prints instead.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from dynamo_py.errors import CursorExpired, DynamoError, WrongState, stated_cause, with_cause
 from dynamo_py.runtime.observability.printable import one_line
 from dynamo_py.wire.reasons.kinds import Cause
 
-D = TypeVar("D", bound=DynamoError)
 
-
-def advised(error: D, *, python: str, shell: str) -> D:
+def advised[D: DynamoError](error: D, *, python: str, shell: str) -> D:
     """Append ``python`` to the message of a new error. `message_for_shell` has ``shell`` there."""
     python, shell = one_line(python), one_line(shell)
     error.args = (one_line(error.message + python),)
     return with_cause(error, Cause.ADVICE_DIFFERS, f"{python}\n{shell}")
 
 
-def with_keyword(error: D, keyword: str) -> D:
+def with_keyword[D: DynamoError](error: D, keyword: str) -> D:
     """Tell callers in Python the ``keyword`` for the option that a new error's message names."""
     return advised(error, python=f" (in Python: {keyword})", shell="")
 

@@ -215,7 +215,7 @@ async def test_competing_stores_apply_each_update_as_its_outcome_says(shop, auto
                 bucket = draw.choice(stores).bucket(shop.bucket.name)
                 await bucket.update("k", change, timeout=draw.choice([0.5, 5]))
                 applied.add(number)
-            except (DeadlineExceeded, LookupError):
+            except DeadlineExceeded, LookupError:
                 not_applied.add(number)
 
     shop.memory.pause = pause

@@ -21,7 +21,7 @@ import traceback
 from collections.abc import Callable
 from itertools import count, islice
 from random import Random
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 
@@ -49,8 +49,6 @@ _CRUMBS = (
 _DELIMITERS = (b"\r\n--" + BOUNDARY + b"\r\n", b"\r\n--" + BOUNDARY + b"--")
 _LETTERS = 'ab/%+ "\\{}[],:\n\0ä€😀'
 _CONTENT_TYPES = (b"text/plain; charset=utf-8", b"message/rfc822", b"multipart/mixed; boundary=x")
-
-T = TypeVar("T")
 
 
 class SentValue(NamedTuple):
@@ -129,10 +127,10 @@ def _damaged(random: Random, data: bytes) -> bytes:
     return data
 
 
-def _unless_refused(read: Callable[[bytes], T], response: bytes) -> T | None:
+def _unless_refused[T](read: Callable[[bytes], T], response: bytes) -> T | None:
     try:
         return read(response)
-    except (BadResponse, ConnectionError):
+    except BadResponse, ConnectionError:
         return None
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import pytest
 import trio
@@ -21,8 +20,6 @@ from dynamo_py.net.tls.connection import (
     DialTurns,
     HandshakeTurns,
 )
-
-T = TypeVar("T")
 
 
 class Session:
@@ -43,7 +40,7 @@ def stopped_clock() -> float:
     return 0.0
 
 
-async def not_needed(work: Callable[[], T]) -> T:
+async def not_needed[T](work: Callable[[], T]) -> T:
     raise AssertionError("short steps take no thread")
 
 
@@ -149,7 +146,7 @@ async def test_they_are_refused_while_a_first_one_takes_too_long():
 async def test_long_steps_are_done_in_a_thread():
     now_s, in_thread = 0.0, []
 
-    async def offload(work: Callable[[], T]) -> T:
+    async def offload[T](work: Callable[[], T]) -> T:
         in_thread.append(work)
         return work()
 

@@ -13,7 +13,7 @@ import re
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 import trio
@@ -79,8 +79,6 @@ from planted_bugs import with_planted_bugs
 from ring import Ring
 from single_steps import merge_one, write_one
 
-T = TypeVar("T")
-
 PARTITION = 0
 KEY = b"bucket\0key"
 MEMBERS = 4
@@ -108,7 +106,7 @@ def is_collection(change: RecordChange) -> bool:
     return not decode_record(change.after).vector.descends(decode_record(change.before).vector)
 
 
-async def at_once(work: Callable[[], T], /) -> T:
+async def at_once[T](work: Callable[[], T], /) -> T:
     await trio.lowlevel.checkpoint()
     return work()
 
@@ -781,7 +779,7 @@ async def test_a_copy_counts_only_once_it_is_on_disk(autojump_clock, cluster):
     """A commit may fail, and what the copy has superseded is there again."""
     may_write = trio.Event()
 
-    async def slow_disk(work: Callable[[], T], /) -> T:
+    async def slow_disk[T](work: Callable[[], T], /) -> T:
         await may_write.wait()
         return work()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import pytest
 import trio
@@ -34,8 +34,6 @@ N1, N2, N3, N4 = (bytes([i]) * 16 for i in range(1, 5))
 IDS = {"n1": N1, "n2": N2, "n3": N3, "n4": N4}
 PARTITIONS = 8
 
-T = TypeVar("T")
-
 
 def changed(done, staged):
     """The reply with these lines, and with the reasons that they have meant in every release."""
@@ -49,7 +47,7 @@ class Store:
         on_commit(None)
 
 
-async def inline(work: Callable[[], T]) -> T:
+async def inline[T](work: Callable[[], T]) -> T:
     await trio.lowlevel.checkpoint()
     return work()
 

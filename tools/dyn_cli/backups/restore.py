@@ -25,7 +25,7 @@ def _checked_time(
         if time.tzinfo is None:
             time = time.astimezone()
             note(f"--at has no time zone, so local time is used: {time.isoformat()}")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         reason = f"{value!r} is not a time such as 2027-01-31T14:30:00Z or '2027-01-31 14:30'"
         raise click.BadParameter(reason, context, option) from None
     return time

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 from msgspec.structs import replace
@@ -47,8 +47,6 @@ from dynamo_py.errors import DynamoError
 from dynamo_py.runtime.observability.shell import quoted
 from dynamo_py.wire.client.cluster import GetStatus
 from dynamo_py.wire.levels import LEVEL_WITH_ORIGINAL_TIMES, is_release_known_to_lack
-
-T = TypeVar("T")
 
 _STARTED = True
 """The only content of a restore's progress file."""
@@ -257,7 +255,7 @@ class _Run:
                     " any backup in a later --merge, and strong keys may get their bucket's ttl"
                 )
 
-    async def _step(self, text: str, step: Callable[[], Awaitable[T]]) -> T:
+    async def _step[T](self, text: str, step: Callable[[], Awaitable[T]]) -> T:
         with progress_line(text) as self._show:
             return await step()
 

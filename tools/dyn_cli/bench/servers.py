@@ -54,7 +54,7 @@ def used(pid: int) -> Used | None:
         rss_bytes = status["VmRSS"] * 1024
         anonymous_bytes = status["RssAnon"] * 1024  # Both fields are in KiB.
         return Used(cpu_s(pid), rss_bytes, anonymous_bytes, written)
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None
 
 

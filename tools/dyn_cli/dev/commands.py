@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -29,7 +29,6 @@ from dyn_cli.framework.rules import OPTIONAL
 if TYPE_CHECKING:
     from dyn_cli.dev.cluster import DevCluster
 
-F = TypeVar("F", bound=Callable[..., Any])
 
 NODES_MAX = 50
 FOLLOW_S = 0.2
@@ -65,7 +64,7 @@ def _region_names(
     return names
 
 
-def one_node(command: F) -> F:
+def one_node[F: Callable[..., Any]](command: F) -> F:
     """Add ``--dir`` and the argument K, a node number, to a command."""
     number = click.argument("number", metavar="K", type=Type("number", node_number))
     return number(_directory_option(command))

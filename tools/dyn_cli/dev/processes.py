@@ -121,7 +121,7 @@ def _look_up_in_proc(pid: int) -> tuple[str, str] | None:
     try:
         stat = (_PROC / str(pid) / "stat").read_text(errors="replace")
         boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     # Skip the program's name, which may contain any character. The state is field 3 in proc(5), and
     # the start time is field 22. The split starts at field 3, so their indexes are 0 and 19.

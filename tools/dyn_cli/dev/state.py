@@ -160,7 +160,7 @@ class DevDirectory:
         """Return the node id from the node's data directory, or None before its first start."""
         try:
             identity = json.loads((self.data_of(node) / IDENTITY_FILE).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         found = identity.get("node_id") if isinstance(identity, dict) else None
         return found if isinstance(found, str) else None

@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 import trio
 
@@ -25,8 +24,6 @@ from dyn_cli.dev.state import PORT_STEP, PORTS_PER_NODE, STATE_FILE, DevDirector
 from dyn_cli.framework.failures import Refused, TimedOut
 from dynamo_py.net.tcp.sockets import split_address
 from dynamo_py.runtime.lifetimes import background
-
-T = TypeVar("T")
 
 FIRST_PORT, LAST_PORT = 20_000, 32_000
 """The port range for temporary clusters. It lies above the default ports of `dyn-cli dev`, and
@@ -101,7 +98,7 @@ def _is_free(port: int) -> bool:
     return True
 
 
-async def until_signal(work: Callable[[], Awaitable[T]]) -> T:
+async def until_signal[T](work: Callable[[], Awaitable[T]]) -> T:
     """Run ``work`` and return its result, unless SIGINT, SIGTERM or SIGHUP arrives first.
 
     A signal cancels ``work``, which lets it stop any processes that it has started. This function

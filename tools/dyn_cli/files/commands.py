@@ -48,7 +48,7 @@ def _checked_encoding(ctx: click.Context, param: click.Parameter, value: str | N
     try:
         name = codecs.lookup(value).name
         "a".encode(name)  # Fails for codecs that are not text encodings, such as hex.
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         name = None
     if name is None or name in _NOT_FOR_FILES:
         raise click.BadParameter(f"there is no encoding {value}", ctx, param)

@@ -237,7 +237,7 @@ def decoded(document: bytes) -> Any:
         raise InvalidRequest(TOO_DEEP) from None
     except InvalidRequest:
         raise
-    except (ValueError, InvalidOperation):
+    except ValueError, InvalidOperation:
         raise InvalidRequest("it has a number that is too large to be converted") from None
 
 

@@ -143,7 +143,7 @@ class Ledger:
         assert self._keys_path is not None
         try:
             return ExpectedKeys.reopened(self._keys_path)
-        except (OSError, sqlite3.DatabaseError):
+        except OSError, sqlite3.DatabaseError:
             # The folder is read-only, or another import of the same source is running.
             self._keys_path = None
             return ExpectedKeys()

@@ -221,7 +221,7 @@ def _plain(data: bytes, codec: str | None) -> Saved:
             document = json.loads(json.dumps(cbor2.loads(data), allow_nan=False))
             if cbor2.dumps(document) == data:
                 return Saved(cbor=document)
-        except (ValueError, TypeError, RecursionError, cbor2.CBORError):
+        except ValueError, TypeError, RecursionError, cbor2.CBORError:
             pass
         return Saved(base64=data)
     try:
@@ -230,7 +230,7 @@ def _plain(data: bytes, codec: str | None) -> Saved:
         return Saved(base64=data)
     try:
         value = _check_json(data)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return Saved(text=text)
     if is_deeper(data, _JSON_DEPTH_MAX):
         return Saved(text=text)

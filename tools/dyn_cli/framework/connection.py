@@ -6,7 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from dynamo_py.errors import DeadlineExceeded
     from dynamo_py.sync import Store as BlockingStore
 
-T = TypeVar("T")
 
 GRACE_S = 1.0
 """Extra time that a request gets after its timeout, so that it can fail with its own error, which
@@ -28,7 +27,7 @@ CONNECT_RETRY_S = 0.2
 """Delay between attempts to connect."""
 
 
-def ask(
+def ask[T](
     settings: Settings,
     request: Callable[[Store, float], Awaitable[T]],
     *,
@@ -42,7 +41,7 @@ def ask(
     return with_store(settings, lambda store: request(store, limit_s), timeout_s=limit_s)
 
 
-def with_store(
+def with_store[T](
     settings: Settings, work: Callable[[Store], Awaitable[T]], *, timeout_s: float | None
 ) -> T:
     """Connect to the cluster and return the result of ``work(store)``.
@@ -91,7 +90,7 @@ def with_store(
             raise call.timed_out() from None
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """The work of a command, which may consist of several requests.
 
     An error's ``outcome`` covers all of them: it says "not_applied" only if no earlier request of
@@ -149,7 +148,7 @@ def _embedded_store(settings: Settings, timeout_s: float | None) -> SharedDirect
     return open_as_guest(settings.data, timeout_s or OPEN_S, may_create=settings.may_create_store)
 
 
-def with_store_in_trio(
+def with_store_in_trio[T](
     settings: Settings,
     work: Callable[[Store], Awaitable[T]],
     *,
@@ -214,7 +213,7 @@ def _no_node_answered(nodes: tuple[str, ...], timeout_s: float) -> Exception:
     return with_cause(error, Cause.NO_NODE_ANSWERED)
 
 
-async def _with_embedded_store(settings: Settings, call: _Call[T], timeout_s: float | None) -> T:
+async def _with_embedded_store[T](settings: Settings, call: _Call[T], timeout_s: float | None) -> T:
     import trio
 
     from dynamo_py.embedded.sharing.on_trio import shared_store

@@ -11,14 +11,13 @@ import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import click
 
 from dyn_cli.framework.options import Type, UserFile
 from dyn_cli.framework.output import is_terminal, note
 
-F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_BUCKET = "default"
 _IS_BASE64, _FILE = "dyn_cli.is_base64", "dyn_cli.file"
 Quorum = int | Literal["quorum", "all", "everywhere"]
@@ -87,7 +86,7 @@ bucket_option = click.option(
 )
 
 
-def one_key(command: F) -> F:
+def one_key[F: Callable[..., Any]](command: F) -> F:
     """Add the KEY argument, ``--bucket`` and ``--key-base64`` to a command.
 
     The command receives the parameters ``key`` (as bytes) and ``bucket``.
@@ -104,7 +103,7 @@ def one_key(command: F) -> F:
     return click.argument("key", callback=_checked_key)(command)
 
 
-def quorum_options(**helps: str) -> Callable[[F], F]:
+def quorum_options[F: Callable[..., Any]](**helps: str) -> Callable[[F], F]:
     """Return a decorator that adds quorum options. ``helps`` maps each name to its help text."""
 
     def decorate(command: F) -> F:
@@ -124,7 +123,7 @@ write_options = quorum_options(
 )
 
 
-def value_to_store(on_empty_input: Callable[[], None]) -> Callable[[F], F]:
+def value_to_store[F: Callable[..., Any]](on_empty_input: Callable[[], None]) -> Callable[[F], F]:
     """Return a decorator that adds the VALUE argument and ``--file`` to a command.
 
     The command receives ``value`` as bytes. If the user passes neither, the value is read from

@@ -103,7 +103,7 @@ def check_output_open() -> None:
     poller = select.poll()
     try:
         poller.register(sys.stdout, select.POLLOUT)
-    except (OSError, TypeError):  # It has no file descriptor.
+    except OSError, TypeError:  # It has no file descriptor.
         return
     # The writing end of a pipe reports an error or a hang-up once it has no reader.
     if any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0)):

@@ -6,7 +6,7 @@ import ast
 import inspect
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from msgspec import NODEFAULT
@@ -16,8 +16,6 @@ from dyn_cli.framework.rules import CONTENT, RULES, SETS, TUNES
 from dynamo_py import config
 from dynamo_py.config import ADDRESS, SECTIONS, SETTINGS, is_named_alike
 from dynamo_py.runtime.setting_values import Setting, choices_of
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _IDENTITY = "--config", "--name", "--data", "--cluster", "--security"
 SETTING_RULES = {
@@ -34,7 +32,7 @@ SETTING_RULES = {
 """The rules of the options of `node run`. A later value always overrides an earlier one."""
 
 
-def with_setting_options(command: F) -> F:
+def with_setting_options[F: Callable[..., Any]](command: F) -> F:
     """Add an option to the command for each setting that declares one."""
     texts = explanations()
     # As with decorators, the option that is added last is listed first.

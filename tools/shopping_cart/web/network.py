@@ -71,7 +71,7 @@ class CuttableNetwork:
                     await _connect(caller, hello, node)
                 finally:
                     self._crossing.discard(scope)
-        except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, DynamoError):
+        except OSError, trio.BrokenResourceError, trio.ClosedResourceError, DynamoError:
             pass  # One end closed the connection, or the node is not running.
 
 
@@ -103,7 +103,7 @@ async def _connect(caller: trio.SocketStream, hello: bytes, node: DemoNode) -> N
             try:
                 while data := await source.receive_some(RECEIVE_BYTES):
                     await target.send_all(data)
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 pass
             nursery.cancel_scope.cancel()
 

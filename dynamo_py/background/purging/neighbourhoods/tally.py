@@ -22,7 +22,7 @@ last purge in which it took part, and other nodes store it.
 from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Iterable, Mapping, Set
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_py.background.recovery.sponsors import SponsorsAnswer
 from dynamo_py.storage.replica.roster.masks import Mask
@@ -38,8 +38,6 @@ MACHINES_MIN = 2
 ZONES_MIN = 3
 """Minimum number of zones or machines at which a starting node does not wait for a silent one."""
 _ALL_PARTITIONS: Mask = -1
-
-Counted = TypeVar("Counted", bound=Hashable)
 
 
 class SponsorAnswer(NamedTuple):
@@ -301,7 +299,7 @@ def _on_other_machines(facts: SponsorFacts, masks: Mapping[bytes, Mask]) -> dict
     return merged
 
 
-def _at_least(threshold: int, masks: Mapping[Counted, Mask]) -> Mask:
+def _at_least[Counted: Hashable](threshold: int, masks: Mapping[Counted, Mask]) -> Mask:
     """Return the partitions for which at least ``threshold`` nodes, machines or zones count."""
     counts = _Counts(threshold)
     for mask in masks.values():

@@ -7,7 +7,7 @@ that `safety` can check the decision without relying on the code that made it.
 from __future__ import annotations
 
 from itertools import count
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from dynamo_py.wire.peer.tombstones import (
     BarrierPassed,
@@ -19,13 +19,11 @@ from dynamo_py.wire.peer.tombstones import (
     Inspection,
 )
 
-RequestT = TypeVar("RequestT")
-AnswerT = TypeVar("AnswerT")
 Positions = dict[tuple[int, bytes], int]
 """The index of each partition and key in an inspection, by which the answers refer to it."""
 
 
-class Exchange(NamedTuple, Generic[RequestT, AnswerT]):
+class Exchange[RequestT, AnswerT](NamedTuple):
     """A request to one node, and its answer. The times are values of `Transcript.now`."""
 
     request: RequestT

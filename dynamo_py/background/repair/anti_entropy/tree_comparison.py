@@ -12,7 +12,7 @@ the leaves. A key range, or *span*, is a pair of the key after which it starts a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -57,8 +57,6 @@ REMOTE_SETTLING_MAX = LEAVES // 8
 """Maximum number of differing leaves that writes in flight between regions may explain."""
 TREE_PAUSES_S = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 1.0, 1.0)
 """Pauses between retries of a request while the peer is building its tree."""
-
-T = TypeVar("T")
 
 
 class AskPeer(Protocol):
@@ -160,7 +158,7 @@ class TreeComparison:
         positions = (divmod(at, FANOUT) for at in differing(mine, theirs))
         return [indices[parent] * FANOUT + child for parent, child in positions]
 
-    async def _retry_until_built(self, ask_tree: Callable[[], Awaitable[list[T]]]) -> list[T]:
+    async def _retry_until_built[T](self, ask_tree: Callable[[], Awaitable[list[T]]]) -> list[T]:
         """Retry ``ask_tree`` while it returns nothing because the peer is building its tree."""
         # The final 0.0 adds one attempt after the last pause.
         for pause_s in (*TREE_PAUSES_S, 0.0):

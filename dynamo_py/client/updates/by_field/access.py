@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from dynamo_py.wire.client import values as wire
-
-T = TypeVar("T")
 
 
 class Compute(Protocol):
     """A function that runs work whose duration grows with the size of a value."""
 
-    def __call__(self, work: Callable[[], T], /) -> Awaitable[T]:
+    def __call__[T](self, work: Callable[[], T], /) -> Awaitable[T]:
         """Return the result of ``work``."""
         ...
 
 
-async def in_place(work: Callable[[], T]) -> T:
+async def in_place[T](work: Callable[[], T]) -> T:
     """Run ``work`` in the caller's task, as a client does with all decoding."""
     return work()
 

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 from dynamo_py.causality import encode_context
 from dynamo_py.causality.field_merge import mark_of, members_of, merged_by_field
@@ -35,10 +34,8 @@ SIBLINGS_UNMERGED_MAX = 10
 MERGE_S_MAX = 1.0
 """Maximum time that a put which has already succeeded spends on each request of the merge."""
 
-T = TypeVar("T")
 
-
-async def keeping_siblings_few(
+async def keeping_siblings_few[T](
     key: KeyAccess, codec: Codec, put: Callable[[], Awaitable[T]], siblings: Callable[[T], int]
 ) -> T:
     """Call ``put``, and store the merge if needed. ``siblings`` counts them in the put's result.

@@ -75,7 +75,7 @@ class SingleNodeCommits:
             if puts is None:
                 return False
             reply = self._submit(puts, deadline - self._monotonic())
-        except (DynamoError, MemoryError):
+        except DynamoError, MemoryError:
             return False
         await reply.wait()
         return True

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from dynamo_py.config import SIBLINGS_WARNING
 from dynamo_py.ring import group_of, is_sorted
@@ -42,8 +42,6 @@ NOISY_SHARE = 0.9
 NOISY_REQUESTS, NOISY_SCANS = 128, 16
 """A noisy client also has at least this many requests, or pages of scans, in flight."""
 
-K = TypeVar("K", bound=Hashable)
-
 
 class _Attributed(NamedTuple):
     """A finding about requests, with the client that sends most of them."""
@@ -68,7 +66,7 @@ def findings(found: Situation) -> Iterator[Finding]:
     yield from (each for each in _noisy_client(nodes) if each.culprit not in explained)
 
 
-def _rates(
+def _rates[K: Hashable](
     nodes: Iterable[NodeActivity], counts: Callable[[NodeActivity], Iterable[tuple[K, int]]]
 ) -> dict[K, float]:
     """Add up the nodes' counts per second. The highest rate comes first."""
@@ -79,7 +77,7 @@ def _rates(
     return dict(sorted(rates.items(), key=lambda each: -each[1]))
 
 
-def _highest(rates: dict[K, float]) -> list[tuple[K, float]]:
+def _highest[K: Hashable](rates: dict[K, float]) -> list[tuple[K, float]]:
     """Return the first `NAMED_MAX` entries of a result of `_rates`."""
     return list(rates.items())[:NAMED_MAX]
 

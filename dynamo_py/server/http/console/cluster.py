@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dynamo_py.cluster.changes.staging import staged_changes
 from dynamo_py.cluster.maps.members import REMOVED
@@ -65,8 +65,6 @@ _HEADLINES = {
 _CHECK_OUTAGE = "run `dyn-cli cluster status` to see which nodes are still unreachable"
 _COMMAND_WITH_CLUSTER = re.compile(r"`dyn-cli (?!salvage|node |security (?:init|renew))")
 """Matches the start of a command that connects to a cluster."""
-
-M = TypeVar("M", bound=Message)
 
 
 class ClusterPage(ConsolePage):
@@ -152,7 +150,7 @@ class ClusterPage(ConsolePage):
         if not is_moving:
             slowly_changing += (GetTransfers,)
 
-        async def ask(message: Request[M], /) -> M:
+        async def ask[M: Message](message: Request[M], /) -> M:
             # Look up the type of the reply to this request.
             kind = cast(type[M], DECLARED[type(message)].answer)
             age_s = REST_AGE_S if isinstance(message, slowly_changing) else STATUS_AGE_S

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from dynamo_py.server.http.protocol.exchange import HttpRequest
 from dynamo_py.server.http.serving.node_api import NodeApi
@@ -17,8 +16,6 @@ NODES_PER_S = 50
 AGE_S_MAX = 8.0
 """The limit of that time. Vitals must be fetched again before their probes are discarded."""
 
-M = TypeVar("M", bound=Message)
-
 
 class ConsolePage(Resource):
     """Base class for console views that poll the node. Replies are cached separately per user."""
@@ -29,7 +26,7 @@ class ConsolePage(Resource):
         super().__init__(node, server)
         self._cache: dict[tuple[str | None, str], tuple[float, Message]] = {}
 
-    async def ask_cached(
+    async def ask_cached[M: Message](
         self,
         request: HttpRequest,
         message: Message,

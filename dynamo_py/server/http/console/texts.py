@@ -85,7 +85,7 @@ def _plain_text(data: bytes, charset: str) -> ValueText:
         text.encode()  # Some character sets can produce lone surrogates.
         if text.encode(charset) != data:
             return _hex(data)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         return _hex(data)
     # An edit can restore the line endings only if they are all LF, or all CRLF.
     has_one_ending = "\r" not in text or text.count("\r") == text.count("\r\n") == text.count("\n")
@@ -194,5 +194,5 @@ def merged(values: Sequence[ValueText], resolver: str) -> str | None:
         text = _dumps(resolve(decoded))
         text.encode()  # Rejects lone surrogates.
         return for_editor(first._replace(text=text))
-    except (InvalidRequest, ValueError, ArithmeticError, RecursionError):
+    except InvalidRequest, ValueError, ArithmeticError, RecursionError:
         return None

@@ -453,7 +453,7 @@ class HttpConnection:
                         await self.connection.send_all(data[:WRITTEN_BYTES])
                     self._outbound_bytes -= len(data[:WRITTEN_BYTES])
                     data = data[WRITTEN_BYTES:]
-        except (NodeUnavailable, trio.TooSlowError):
+        except NodeUnavailable, trio.TooSlowError:
             self.close()
         if request is not None:
             self._on_transfer(request, size_bytes, self._monotonic() - started_s)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from dynamo_py.errors import UNREADABLE
 from dynamo_py.runtime.observability.printable import one_line
 from dynamo_py.wire.handshake import Login
-
-T = TypeVar("T")
 
 TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
@@ -92,7 +90,7 @@ argument exactly once, immediately or later. Use it for routes that are requeste
 task per request would be too expensive."""
 
 
-def body_of(request: HttpRequest, kind: type[T], bytes_max: int = FORM_BYTES_MAX) -> T:
+def body_of[T](request: HttpRequest, kind: type[T], bytes_max: int = FORM_BYTES_MAX) -> T:
     """Decode the request's JSON body as the type ``kind``, or raise `HttpError` 400."""
     if len(request.body) > bytes_max:
         raise HttpError(400, f"the body has at most {bytes_max} bytes, not {len(request.body)}")

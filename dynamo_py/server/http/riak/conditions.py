@@ -78,5 +78,5 @@ def _seconds(date: str | None) -> float | None:
         if read.tzinfo is None:  # One of HTTP's date formats has no time zone, and implies UTC.
             read = read.replace(tzinfo=UTC)
         return read.timestamp()
-    except (ValueError, OverflowError):  # The date is malformed or out of range.
+    except ValueError, OverflowError:  # The date is malformed or out of range.
         return None

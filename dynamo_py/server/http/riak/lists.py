@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -42,7 +41,6 @@ PAGE_KEYS = 200
 LIST_S = 60.0
 """Default timeout for reading one page of a listing. A request can override it."""
 
-Found = TypeVar("Found")
 Page = tuple[Iterable[str], bytes | None]
 """The names on one page, and the start of the partition's next page (None after the last page)."""
 
@@ -132,7 +130,7 @@ class Lists(Resource):
         prefix = requested_bucket(self.node, request).prefix
         return await scans.count_response(self.node, request, prefix)
 
-    async def pages(
+    async def pages[Found](
         self,
         request: HttpRequest,
         message: Callable[[int, bytes], Scan | CountKeys],

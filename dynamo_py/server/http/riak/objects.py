@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -83,7 +82,6 @@ from dynamo_py.wire.messages import Message
 _PATHS = (
     "/buckets/{bucket}/keys/{key} /types/{type}/buckets/{bucket}/keys/{key} /riak/{bucket}/{key}"
 )
-T = TypeVar("T")
 _Write = Callable[..., Awaitable[Stored]]
 
 UNCHANGED = "x-riak-if-not-modified"
@@ -304,7 +302,7 @@ class Objects(Resource):
         async def pause(seconds_max: float) -> None:
             await trio.sleep(environment.random.uniform(0, seconds_max))
 
-        def run(work: Callable[[], T]) -> Awaitable[T]:
+        def run[T](work: Callable[[], T]) -> Awaitable[T]:
             # The stored values may be large, even if the request's body is small.
             return environment.offload(work) if has_read else self.decode(request, work)
 

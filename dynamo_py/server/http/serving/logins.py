@@ -93,7 +93,7 @@ def credential_in(authorization: str) -> str:
     if scheme.lower() == "basic":
         try:
             return b64decode(presented, validate=True).decode()
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             pass
     raise HttpError(
         401, "Authorization: Basic with user:password, or Bearer with a token", _CHALLENGE

@@ -142,5 +142,5 @@ def context_and_baseline(
         return None, None
     try:
         return split_context(base64.b64decode(text, validate=True))
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise HttpError(400, f"{name}: not what a response of this server had") from None

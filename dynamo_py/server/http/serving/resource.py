@@ -22,7 +22,7 @@ from __future__ import annotations
 from base64 import b32encode
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.routing.requests import expected
@@ -42,9 +42,6 @@ if TYPE_CHECKING:
 INLINE_DECODE_BYTES_MAX = 64 * 1024
 """Maximum size of a body that is decoded on the event loop. Larger bodies use a thread."""
 
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
-F = TypeVar("F", bound=Callable[..., Any])
 Needs = Callable[[NodeApi, HttpRequest], None]
 """A check that raises `PermissionDenied` if the request's user lacks the right that the route
 requires. See `dynamo_py.server.http.serving.rights`."""
@@ -65,7 +62,7 @@ class RouteDeclaration(NamedTuple):
     """The request body: an OpenAPI content map, or the Python type that its JSON must match."""
 
 
-def route(
+def route[F: Callable[..., Any]](
     methods: str,
     paths: str,
     answers: Mapping[int, dict[str, Any]],
@@ -94,7 +91,7 @@ def route(
     return declare
 
 
-def _checked(handler: F, needs: Needs) -> F:
+def _checked[F: Callable[..., Any]](handler: F, needs: Needs) -> F:
     @wraps(handler)
     async def check_and_answer(self: Resource, request: HttpRequest) -> HttpResponse:
         needs(self.node, request)
@@ -120,7 +117,7 @@ class Resource:
         self.node = node
         self.server = server
 
-    async def ask(
+    async def ask[M: Message](
         self,
         request: HttpRequest,
         message: Message,
@@ -156,7 +153,7 @@ class Resource:
         # Riak's clients ignore the header, and a streamed response may have sent its headers.
         log_degraded(result, key, self.node.environment.clock.monotonic())
 
-    async def decode(self, request: HttpRequest, work: Callable[[], T]) -> T:
+    async def decode[T](self, request: HttpRequest, work: Callable[[], T]) -> T:
         """Run ``work``, which decodes the request's body, in a thread if the body is large."""
         if len(request.body) <= INLINE_DECODE_BYTES_MAX:
             return work()

@@ -330,7 +330,7 @@ class SavedTrees:
         """Submit the removal of unused rows. If the store rejects it, a sweep will find them."""
         try:
             self._store.submit(removals, on_commit)
-        except (StorageError, Overloaded):
+        except StorageError, Overloaded:
             self._sweep_start = b""
             raise
 

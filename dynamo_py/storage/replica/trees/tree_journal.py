@@ -179,7 +179,7 @@ def is_in_last_batch(store: RowStore) -> bool:
     try:
         head = store.get(Space.META, TREES, HEAD)
         return head is not None and _decode_head(head).sequence == last_data_batch(store)
-    except (Damaged, StorageError, msgspec.MsgspecError):
+    except Damaged, StorageError, msgspec.MsgspecError:
         return False
 
 

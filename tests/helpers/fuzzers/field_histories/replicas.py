@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dynamo_py.causality import (
     EMPTY,
@@ -25,8 +25,6 @@ from dynamo_py.storage.replica.writes import RecordMaker, Write
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import NO_PROPERTIES, BucketProperties
 from dynamo_py.wire.messages import Message
-
-T = TypeVar("T")
 
 
 class OneKey:
@@ -94,7 +92,7 @@ class OneKey:
         return wire.Stored(encode_context(done.context), [], [], False, done.record.writes(), 1)
 
 
-def result_of(call: Coroutine[Any, Any, T]) -> T:
+def result_of[T](call: Coroutine[Any, Any, T]) -> T:
     """Run a call of a bucket on a `OneKey`, which never has to wait."""
     try:
         call.send(None)

@@ -179,7 +179,7 @@ class RecordReader:
                 strict=True,
             )
             return list(map(str.encode, next(reader)))
-        except (csv.Error, UnicodeDecodeError):
+        except csv.Error, UnicodeDecodeError:
             return None
 
     # --- the general case -------------------------------------------------------------------------

@@ -346,7 +346,7 @@ class Splitter:
         text = bytes(data[index:end]).rstrip(b" \t\r,")
         try:
             _validate(text)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return None
         return text
 

@@ -61,7 +61,7 @@ def unwrap_mongodb(document: bytes) -> bytes:
             continue
         try:
             value = _encode(_mongodb_value(decoded(annotation[0])))
-        except (ValueError, OverflowError, InvalidRequest):
+        except ValueError, OverflowError, InvalidRequest:
             continue  # Plain JSON cannot express this value, so keep its annotation.
         plain += view[start : annotation.start()]
         plain += value

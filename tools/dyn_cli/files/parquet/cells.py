@@ -295,7 +295,7 @@ def _categorical_durations(metadata: dict[bytes, bytes], leaf_count: int) -> dic
     """
     try:
         written = pyarrow.ipc.read_schema(pyarrow.py_buffer(b64decode(metadata[b"ARROW:schema"])))
-    except (KeyError, ValueError, OSError, pyarrow.ArrowException):
+    except KeyError, ValueError, OSError, pyarrow.ArrowException:
         return {}
     leaves = [leaf for field in written for leaf in _leaf_types(field.type)]
     if len(leaves) != leaf_count:

@@ -69,7 +69,7 @@ def _offset_minutes(time_ns: int, zone: tzinfo) -> int:
     """Return the zone's offset, or 0 (UTC) if it is unknown or not a whole number of minutes."""
     try:
         offset = datetime.fromtimestamp(time_ns // SECOND_NS, zone).utcoffset() or timedelta(0)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return 0
     minutes, rest = divmod(offset, timedelta(minutes=1))
     return 0 if rest else minutes

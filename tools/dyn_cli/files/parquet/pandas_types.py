@@ -93,7 +93,7 @@ def period_format(metadata: bytes) -> Callable[[int], str] | None:
     """
     try:
         frequency = _FREQUENCY.fullmatch(msgspec.json.decode(metadata, type=_Period).freq)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     if frequency is None:
         return None

@@ -76,7 +76,7 @@ class RedisLink:
         options = dict(options)
         try:
             self._connection = options.pop("connection_class", redis.Connection)(**options)
-        except (TypeError, ValueError, AttributeError, redis.RedisError):
+        except TypeError, ValueError, AttributeError, redis.RedisError:
             raise Refused("the URL of Redis has an unknown or invalid option after the ?") from None
         self.run_id: str = ""
         """The server's run ID, which changes whenever it starts. Empty if the user may not run

@@ -193,7 +193,7 @@ def listed_keys(pieces: Iterable[bytes], *, is_framed: bool) -> Iterator[str]:
         if state in ("first", "key") and token.startswith(b'"'):
             try:
                 key = _decode_key(token)
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 raise BadResponse("it has a key that is not UTF-8") from None
             yield key
             state = "next"

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 import msgspec
@@ -61,8 +61,6 @@ _ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
 """Matches the escapes that dynamo-py's own nodes use when they list a key that is not UTF-8."""
 _UNFRAMED = "it may be cut off, because the answer has neither Content-Length nor chunks"
 _INDEX, _LISTING, _DONE = "index", "listing", "done"
-
-T = TypeVar("T")
 
 
 class _Bucket(NamedTuple):
@@ -243,7 +241,7 @@ class RiakServer:
             self._is_degraded = True
             note("the source is degraded, so the import may lack buckets or have stale values")
 
-    def _decoded(self, answer: tuple[Head, bytes], kind: type[T]) -> T:
+    def _decoded[T](self, answer: tuple[Head, bytes], kind: type[T]) -> T:
         try:
             return msgspec.json.decode(self._link.body_of(*answer), type=kind)
         except UNREADABLE as error:
