@@ -34,6 +34,8 @@ DIGITS_MAX = 4000
 time."""
 REPEATED = Raw(b"")
 """A placeholder for the value of a member whose name occurs more than once in an object."""
+_DEPTH_MAX = 1000
+"""Maximum nesting of a small document. The stack may allow more than readers can decode."""
 TOO_DEEP = "it is nested too deeply"
 
 STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
@@ -80,6 +82,8 @@ def members_of(text: bytes | Raw) -> dict[str, Raw]:
         raise InvalidRequest(
             f"it is no object of JSON: {_describe_error(document, error)}"
         ) from None
+    if isinstance(document, bytes) and is_deeper(document, _DEPTH_MAX):
+        raise InvalidRequest(TOO_DEEP)
     # Detect repeated names cheaply. Outside the values, each name accounts for two quotes. Any
     # further quote is either escaped or part of a repeated member.
     quotes = _count(document, b'"')
