@@ -14,10 +14,11 @@ import pytest
 from loopback import isolated, keep_ray_local
 
 CASES = Path(__file__).with_name("on_workers.py")
+NEEDS_RAY = pytest.mark.skipif(sys.version_info >= (3, 15), reason="Ray has no wheels")
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("engine", ["dask", "ray"])
+@pytest.mark.parametrize("engine", ["dask", pytest.param("ray", marks=NEEDS_RAY)])
 def test_an_engine_reads_and_writes_with_worker_processes(engine, tmp_path):
     options = ["-q", "--tb=short", "-Wdefault", "-pno:cacheprovider", f"--basetemp={tmp_path}/run"]
     command = isolated([sys.executable, "-m", "pytest", str(CASES), "-k", f"on_{engine}", *options])
