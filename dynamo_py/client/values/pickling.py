@@ -3,7 +3,8 @@
 Dask and Ray send such classes by value, with cloudpickle. A plain copy is not enough:
 
 - msgspec leaves a cache in each class that it has read, and the cache cannot be pickled.
-- An annotation that is a string refers to a name that exists only in the script.
+- An annotation that is a string or a forward reference needs the script's global variables.
+- A `type` statement is pickled only by name.
 - A dataclass marks a field without a default with an object whose identity matters.
 - A copy of a msgspec struct has no fields, because they are fixed when the class is created.
 - Unpickling one of pydantic's decorators in a plain class ends in an infinite recursion.
@@ -21,7 +22,7 @@ import types
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
-from typing import Any, get_type_hints
+from typing import Any, TypeAliasType, TypeGuard, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -29,6 +30,7 @@ from dynamo_py.client.values.shapes import (
     annotations_of,
     fields_of_class,
     is_pydantic_1,
+    is_typed_dict,
     shape_of,
 )
 
@@ -53,8 +55,12 @@ _STRUCT_INTERNALS = ("__struct_", "__msgspec_", "__annotat", "__slot", "__orig_b
 """The prefixes of the attributes that a struct gets when its class is created."""
 
 # A string makes pickle store a reference to the module's attribute of that name.
-copyreg.pickle(type(dataclasses.MISSING), lambda _: "MISSING")
-copyreg.pickle(type(dataclasses.KW_ONLY), lambda _: "KW_ONLY")
+if sys.version_info < (
+    3,
+    15,
+):  # Later, they share a type with all other sentinels.
+    copyreg.pickle(type(dataclasses.MISSING), lambda _: "MISSING")
+    copyreg.pickle(type(dataclasses.KW_ONLY), lambda _: "KW_ONLY")
 
 
 def prepare_classes(model: object) -> None:
@@ -89,11 +95,21 @@ def _classes_in(model: object) -> list[Any]:
 
 
 def _resolve_annotations(kind: Any) -> None:
-    """Replace the string annotations of a class by the types that they name, if all resolve."""
+    """Replace the strings and forward references of a class by their types, if all resolve."""
     own, resolved = inspect.get_annotations(kind), annotations_of(kind)
-    if not own.keys() <= resolved.keys() or all(own[name] == resolved[name] for name in own):
+    if not own.keys() <= resolved.keys():
         return
-    kind.__annotations__ = {name: resolved[name] for name in own}
+    if any(own[name] != resolved[name] for name in own):
+        annotations = kind.__annotations__ = {name: resolved[name] for name in own}
+        if is_typed_dict(kind):  # That has removed the function from which subclasses inherit keys.
+            kind.__annotate__ = lambda _: dict(annotations)
+            inspect.get_annotations(kind)  # cloudpickle copies only the cached result.
+    # These keep the forward references from the time when the class was defined.
+    for field in vars(kind).get("__attrs_attrs__", ()):
+        parameters = getattr(kind, "__attrs_init__", kind.__init__).__annotations__
+        if field.name in resolved and parameters.get(field.alias) is field.type:
+            parameters[field.alias] = resolved[field.name]
+        object.__setattr__(field, "type", resolved.get(field.name, field.type))
     for name, field in vars(kind).get("__dataclass_fields__", {}).items():
         field.type = resolved.get(name, field.type)
 
@@ -101,17 +117,20 @@ def _resolve_annotations(kind: Any) -> None:
 def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ...]:
     """Return the result of ``__reduce__`` for an object that ``build(model)`` creates.
 
-    cloudpickle cannot copy a msgspec struct that a script defines. A model with such a struct is
+    cloudpickle cannot copy a script's msgspec structs and type aliases. A model with one of them is
     pickled here, both by name and by value, and the receiver uses whichever works.
     """
     module = next((sys.modules[name] for name in _PICKLERS if name in sys.modules), None)
-    if module is None or not any(map(_is_script_struct, _classes_in(model))):
+    has_alias = any(_is_script_alias(each.alias) for each in shape_of(model).all_shapes())
+    if module is None or not (has_alias or any(map(_is_script_struct, _classes_in(model)))):
         return build, (model,)
 
     class Pickler(module.CloudPickler):  # type: ignore[misc, name-defined]
         def reducer_override(self, value: object) -> object:
             if _is_script_struct(value):
                 return _struct_recipe(value)
+            if _is_script_alias(value):
+                return _new_alias, (value.__name__, value.__value__, value.__type_params__)
             return super().reducer_override(value)
 
     by_value = io.BytesIO()
@@ -130,6 +149,26 @@ def _build_from_pickles(build: Callable[[Any], Any], by_name: bytes, by_value: b
     except EOFError, AttributeError, ImportError:
         model = pickle.loads(by_value)
     return build(model)
+
+
+def _is_script_alias(value: object) -> TypeGuard[TypeAliasType]:
+    """Return whether ``value`` is a script's alias, or a copy of one, and can be copied."""
+    is_own = isinstance(value, TypeAliasType) and value.__module__ in ("__main__", __name__)
+    return is_own and not _contains_itself(value)
+
+
+def _contains_itself(alias: Any) -> bool:
+    """Return whether an alias is recursive without a class in between. No call can build that."""
+    found = [alias.__value__]
+    for each in found:  # The list grows during the loop.
+        inner = [each.__value__] if isinstance(each, TypeAliasType) else get_args(each)
+        found += [part for part in (*inner, get_origin(each)) if part not in found]
+    return alias in found
+
+
+def _new_alias(name: str, value: object, parameters: tuple[Any, ...]) -> object:
+    create: Any = TypeAliasType  # Type checkers accept only literal arguments.
+    return create(name, value, type_params=parameters)
 
 
 def _is_script_struct(kind: object) -> bool:

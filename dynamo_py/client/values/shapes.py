@@ -58,6 +58,8 @@ class TypeShape:
         """The class of the values, or None if the type only stands for its `options`."""
         self.options: list[TypeShape] = []
         """The members of a union, or the type inside an alias, `Annotated` or a root model."""
+        self.alias: object = None
+        """The object that a `type` statement has created, if this type is one."""
         self.metadata: tuple[object, ...] = ()
         """The other arguments of `Annotated`, or the values of a `Literal`."""
         self.items: list[TypeShape] = []
@@ -160,6 +162,7 @@ def _shape(annotation: Any, named: list[tuple[object, TypeShape]]) -> TypeShape:
         return known[0]
     elif not isinstance(origin, type) and hasattr(origin, "__value__"):  # A `type` statement.
         named.append((annotation, shape))
+        shape.alias = origin
         shape.options = [_shape(_bound(origin.__value__, _variables(annotation)), named)]
     # `None` stands for its own type. Anything else that is not a class allows any value.
     elif origin is Any or not isinstance(origin, type):

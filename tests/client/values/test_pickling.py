@@ -78,6 +78,33 @@ class Model(pydantic.BaseModel):
 class Checked:
     price: Decimal
 
+@dataclasses.dataclass
+class Forward(Base):
+    later: Later | None = None
+    again: Forward | None = None
+
+@attrs.define
+class Later:
+    price: Decimal
+    rest: list[Later] = attrs.Factory(list)
+
+type Several[P] = list[P]
+type Either = Aliased
+
+@dataclasses.dataclass
+class Aliased(Base):
+    plains: Several[Plain] | None = None
+    again: Either | None = None
+
+type Tree = int | list[Tree]
+
+class WithTree(pydantic.BaseModel):
+    tree: Tree
+
+assert pickle.loads(pickle.dumps(model_codec(WithTree))).decode(b'{"tree":[[1]]}').tree == [[1]]
+
+UNPICKLABLE = (each for each in ())
+
 DOCUMENTS = [b'{"price":"1.5"}', b'{"price":"1","plain":{"price":"2"}}', b"{}", b'{"price":"-1"}']
 
 def outcomes(codec):
@@ -90,6 +117,7 @@ def outcomes(codec):
     return found
 
 models = [Plain, Mixed, Dict, Inherited, Validated, Attrs, Struct[Decimal], Model, Checked]
+models += [Forward, Later, Aliased, Either]
 codecs = [model_codec(each) for each in models]
 gc.collect()
 expected = [outcomes(each) for each in codecs]
