@@ -85,7 +85,7 @@ PYTHON = $(shell tools/fastest-python)
 	imports up clean docs sim sim-many sim-same sim-mutants test-lowest test-pythons test-client \
 	test-lowest-client install-tests install-pythons install-client install-long \
 	install-programs install-from-debian install-from-conda lock \
-	compiled-clients compiled-client compiled-lowest-client
+	compiled-clients compiled-client compiled-lowest-client outdated-python
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 25
@@ -294,8 +294,8 @@ collect = found=$$($(1)/bin/python -m pytest -qq --collect-only $(2) 2>&1) \
 tests: $(TEST_READY)
 	@$(BIN)/python $(QUICK_PYTEST) -m "not (slow or long)"
 
-# Recreates the environment if it is incomplete, or if its Python interpreter no longer exists.
-$(BIN)/python:
+# Recreates the environment if it is incomplete, or if its Python is missing or too old.
+$(BIN)/python: $(if $(wildcard $(VENV)/lib/python3.1[123]),outdated-python)
 	@python="$(PYTHON)"; \
 	test -n "$$python" || { echo "make: no Python 3.14 or 3.15 with venv found:" \
 		"install one, or say make PYTHON=/path/to/python3" >&2; exit 1; }; \
