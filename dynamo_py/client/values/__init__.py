@@ -1,6 +1,6 @@
 """Converts users' values to bytes and back.
 
-codecs, models, shapes                      start here: codecs, typed buckets and their fields
+codecs, models, shapes, nesting             start here: codecs, typed buckets and their fields
 converters, pydantic_models                 choose and use pydantic or msgspec
 constraints, stored_forms, plain_classes    bridge the differences between the two libraries
 differences, exact_numbers, unknown_fields  keep a typed bucket from losing data

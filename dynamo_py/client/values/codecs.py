@@ -16,6 +16,7 @@ import msgspec
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.causality.field_changes import Digests, digests_of
 from dynamo_py.client.values.markers import DELETE, UNCHANGED
+from dynamo_py.client.values.nesting import JSON_DEPTH_MAX, is_deeper
 from dynamo_py.client.values.origins import Origins
 from dynamo_py.client.values.refused_values import reason_and_advice
 from dynamo_py.client.values.stored_forms import Form, keep_mark
@@ -133,13 +134,16 @@ _encode_json = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encod
 
 def _to_json(value: Any) -> bytes:
     try:
-        return _encode_json(value).encode()
+        data = _encode_json(value).encode()
     except TypeError as error:
         refuse_non_value(value)
         why = _why_no_json(value) or error
         raise InvalidRequest(f"the value cannot be written as JSON: {why}") from None
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"the value cannot be written as JSON: {error}") from None
+    if is_deeper(data, JSON_DEPTH_MAX):
+        raise InvalidRequest(f"the value is nested more than {JSON_DEPTH_MAX} deep")
+    return data
 
 
 def _why_no_json(value: Any) -> str:

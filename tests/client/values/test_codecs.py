@@ -182,8 +182,11 @@ def test_a_value_too_deep_to_be_read_is_refused_when_it_is_put():
     for depth in (CBOR_DEPTH_MAX + 1, 50_000):
         with pytest.raises(InvalidRequest, match="deep"):
             CBOR.encode(nested(depth))
-    with pytest.raises(InvalidRequest):
-        JSON.encode(nested(500_000))
+    assert JSON.decode(JSON.encode(nested(1000))) == nested(1000)
+    assert JSON.encode(["[" * 2000, *[[]] * 2000])
+    for depth in (1001, 20_000, 500_000):
+        with pytest.raises(InvalidRequest):
+            JSON.encode(nested(depth))
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"\xff", b"[1] 2", b"[" * 100_000])

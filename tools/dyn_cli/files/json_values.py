@@ -14,7 +14,6 @@ import re
 from collections import Counter, deque
 from collections.abc import Iterator
 from decimal import Decimal, InvalidOperation
-from itertools import accumulate
 from typing import Any
 
 import msgspec
@@ -22,6 +21,7 @@ from msgspec import Raw
 
 from dyn_cli.files.limits import ADVICE, limits_factor
 from dynamo_py.client.values.codecs import codec_named
+from dynamo_py.client.values.nesting import JSON_DEPTH_MAX, is_deeper
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import InvalidRequest
 
@@ -34,8 +34,6 @@ DIGITS_MAX = 4000
 time."""
 REPEATED = Raw(b"")
 """A placeholder for the value of a member whose name occurs more than once in an object."""
-_DEPTH_MAX = 1000
-"""Maximum nesting of a small document. The stack may allow more than readers can decode."""
 TOO_DEEP = "it is nested too deeply"
 
 STRING = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
@@ -56,8 +54,6 @@ text twice, so it needs eight times this much memory."""
 _ESCAPES = re.compile(rb"(?:\\u[dD][89abAB]..\\u....|\\u....|\\.){1,4096}")
 _NOT_FINITE = re.compile(rb"[:,\[]\s*+[-+]?(?:NaN|Infinity)\s*+[,\]}]")
 _SURROGATES = re.compile(rb"\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]|\\u([dD][89a-fA-F])")
-_DEPTH_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
-_NOT_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
 _FLOAT_DIGITS = 17
 _decode_object = msgspec.json.Decoder(dict[str, Raw]).decode
 _decode_string = msgspec.json.Decoder(str).decode
@@ -82,7 +78,7 @@ def members_of(text: bytes | Raw) -> dict[str, Raw]:
         raise InvalidRequest(
             f"it is no object of JSON: {_describe_error(document, error)}"
         ) from None
-    if isinstance(document, bytes) and is_deeper(document, _DEPTH_MAX):
+    if isinstance(document, bytes) and is_deeper(document, JSON_DEPTH_MAX):
         raise InvalidRequest(TOO_DEEP)
     # Detect repeated names cheaply. Outside the values, each name accounts for two quotes. Any
     # further quote is either escaped or part of a repeated member.
@@ -165,18 +161,6 @@ def check_width(text: Raw) -> None:
     is_large_object = len(document) > names_bytes_max and document[0] == ord("{")
     if is_large_object and sum(map(len, _names(document))) > names_bytes_max:
         raise InvalidRequest(f"the names of its members exceed {names_bytes_max} bytes")
-
-
-def is_deeper(document: bytes, depth: int) -> bool:
-    """Return whether a valid document has more than ``depth`` levels of lists and objects."""
-    if len(document) <= 2 * depth or document.count(b"[") + document.count(b"{") <= depth:
-        return False
-    # Reduce the document to its brackets outside strings, as signed bytes: 1 opens and -1 closes.
-    # The running sum of these is the depth.
-    unescaped = document.replace(b"\\\\", b"").replace(b'\\"', b"")
-    marks = unescaped.translate(_DEPTH_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
-    steps = memoryview(_STRINGS.sub(b"", marks)).cast("b")
-    return max(accumulate(steps), default=0) > depth
 
 
 def first_byte(value: Raw) -> bytes:

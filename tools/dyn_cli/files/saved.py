@@ -26,7 +26,7 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import astuple
 
-from dyn_cli.files.json_values import cbor_of, check_decodable, check_width, is_deeper
+from dyn_cli.files.json_values import cbor_of, check_decodable, check_width
 from dyn_cli.files.readable import is_readable, is_utf_8, may_expand
 from dyn_cli.files.stream import ROW_BYTES_MAX
 from dynamo_py.backup.format import Base64, Data, bytes_of, data_of
@@ -44,6 +44,7 @@ from dynamo_py.causality.field_merge import merged_by_field, with_explicit_times
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
 from dynamo_py.client.values.codecs import codec_named, value_of
+from dynamo_py.client.values.nesting import is_deeper
 from dynamo_py.config import KEY_BYTES_MAX
 from dynamo_py.errors import UNREADABLE, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.storage.replica.data_types import STATE_BYTES_MAX
