@@ -22,6 +22,7 @@ import sqlite3
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from urllib.parse import quote
 
 from dynamo_py.errors import DiskFull, StorageError, SyncFailed
 from dynamo_py.runtime.process_limits import explanation
@@ -149,10 +150,15 @@ def open_reader(path: Path) -> sqlite3.Connection:
         raise translated(error, path) from error
 
 
+def uri_of(path: Path) -> str:
+    """Return a file's URI. `Path.as_uri` would import an HTTP client, perhaps in a forked child."""
+    return f"file://{quote(bytes(path.absolute()))}"
+
+
 def _connect(path: Path, *, mode: str, statements_cached: int) -> LockKeepingConnection:
     """Open a connection in SQLite's URI ``mode``. Raises `DamagedStore` for a damaged schema."""
     connection = sqlite3.connect(
-        f"{path.absolute().as_uri()}?mode={mode}",
+        f"{uri_of(path)}?mode={mode}",
         uri=True,
         factory=LockKeepingConnection,
         timeout=BUSY_TIMEOUT_S,

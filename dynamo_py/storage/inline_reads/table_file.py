@@ -15,6 +15,7 @@ from pathlib import Path
 
 from dynamo_py.runtime.process_id import process_id
 from dynamo_py.storage.engine import ALL_KEYS, Space
+from dynamo_py.storage.engines.sqlite_file import uri_of
 from dynamo_py.storage.engines.sqlite_rows import (
     LARGE_VALUE,
     NEIGHBOUR_BYTES_MAX,
@@ -103,7 +104,7 @@ class _Connection:
     """A connection whose caches belong to one version of the file."""
 
     def __init__(self, path: Path) -> None:
-        uri = f"{path.as_uri()}?mode=ro&immutable=1"
+        uri = f"{uri_of(path)}?mode=ro&immutable=1"
         self._sqlite = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
         self.close = self._sqlite.close
         self.version = 0
