@@ -291,7 +291,8 @@ def _attribute(owner: Documented, found: Documented) -> str:
     shown = found.name
     if kind is not None:
         shown += f": {kind}"
-    has_default = "class-attribute" in found.labels and not is_assigned
+    is_field = "dataclass" in owner.labels  # griffe also recognizes msgspec's structs.
+    has_default = ("class-attribute" in found.labels or is_field) and not is_assigned
     if has_default and found.value is not None:
         shown += f" = {found.value}"
     text = " ".join(_text(found).split())

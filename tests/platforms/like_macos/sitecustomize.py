@@ -104,7 +104,7 @@ for name in {"selectors", "tempfile"} & sys.modules.keys():
     reload(sys.modules[name])  # The imports above have let it choose facilities of Linux.
 fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, fcntl_with_full_sync
 os.fsync = lambda file: _record_sync("fsync", file)
-os.getpriority = getpriority
+os.getpriority, os.process_cpu_count = getpriority, os.cpu_count
 resource.getrlimit, resource.setrlimit = getrlimit, setrlimit
 ctypes.CDLL.__getitem__ = symbol
 socket.socketpair = socketpair
