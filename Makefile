@@ -57,9 +57,9 @@ CLIENT_TESTS := tests/client tests/caches tests/celery_backend tests/http \
 	--ignore=tests/http/console/test_page.py --ignore=tests/client/typing/test_type_checkers.py
 
 # The part of these tests that other Pythons repeat: event loops, threads, forks, TLS, pickles, URLs
-# and the introspection of types.
+# and the introspection of types. The short simulations cover the node.
 INTERPRETER_TESTS := tests/celery_backend tests/caches/test_caches.py tests/http/test_https.py \
-	tests/testing/test_virtual_time.py \
+	tests/testing/test_virtual_time.py tests/simulation/test_smoke.py \
 	$(addprefix tests/client/,backends parts typing values test_arguments.py test_by_field_edits.py \
 		test_connecting.py test_connections.py test_every_client.py test_forks.py test_reprs.py \
 		test_results.py test_timeouts.py test_tls.py test_typed_buckets.py test_urls.py) \

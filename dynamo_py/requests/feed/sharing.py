@@ -21,7 +21,6 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from os.path import commonprefix
 from typing import NamedTuple
 
 import msgspec
@@ -162,7 +161,10 @@ def _oldest_time(position: FeedPosition) -> int:
 
 
 def _common_prefix(readers: Iterable[_Reader]) -> bytes:
-    return commonprefix([reader.asked.prefix for reader in readers]) or b""  # noqa: RUF071
+    prefixes = [reader.asked.prefix for reader in readers]
+    first, last = min(prefixes, default=b""), max(prefixes, default=b"")
+    # `last` is shorter than `first` only if they differ before its end.
+    return next((first[:at] for at, byte in enumerate(first) if byte != last[at]), first)
 
 
 class _Queue:
