@@ -81,7 +81,7 @@ def without_frames[E: BaseException](error: E) -> E:
     return error
 
 
-def settled[D: "DynamoError"](error: D) -> D:
+def settled[D: DynamoError](error: D) -> D:
     """Mark a write's rejection as final: no attempt of the write was applied, or ever will be."""
     error._is_settled = True
     return error
@@ -92,7 +92,7 @@ def is_settled(error: DynamoError) -> bool:
     return error._is_settled
 
 
-def with_cause[D: "DynamoError"](error: D, kind: str, subject: str = "") -> D:
+def with_cause[D: DynamoError](error: D, kind: str, subject: str = "") -> D:
     """Give ``error`` a cause that our own code can test for, instead of reading its message.
 
     See `dynamo_py.wire.reasons.kinds.Cause` for the kinds and their subjects.
@@ -106,7 +106,7 @@ def stated_cause(error: DynamoError) -> tuple[str, str]:
     return error._cause
 
 
-def with_final_outcome[D: "DynamoError"](
+def with_final_outcome[D: DynamoError](
     error: D, *, is_write: bool = True, has_earlier_attempt: bool = False
 ) -> D:
     """Turn the error of one attempt into the error of the whole request, correcting its outcome.
@@ -132,7 +132,7 @@ def with_final_outcome[D: "DynamoError"](
     return _rebuilt(type(error), args, error.__dict__ | {"outcome": outcome})
 
 
-def after_earlier_step[D: "DynamoError"](error: D) -> D:
+def after_earlier_step[D: DynamoError](error: D) -> D:
     """Turn the error of one step into the error of a call whose earlier steps may be applied."""
     if error.outcome == "unknown":
         return error
@@ -142,7 +142,7 @@ def after_earlier_step[D: "DynamoError"](error: D) -> D:
     )
 
 
-def _rebuilt[D: "DynamoError"](
+def _rebuilt[D: DynamoError](
     kind: type[D], args: tuple[object, ...], attributes: dict[str, object]
 ) -> D:
     error = kind.__new__(kind)

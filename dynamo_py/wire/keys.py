@@ -47,6 +47,14 @@ def prefixed_key(prefix: bytes, key: str | bytes) -> bytes:
     return prefix + raw
 
 
+def common_prefix(one: bytes, other: bytes) -> bytes:
+    """Return the longest prefix of both keys."""
+    for length, (byte, other_byte) in enumerate(zip(one, other, strict=False)):
+        if byte != other_byte:
+            return one[:length]
+    return one[: len(other)]
+
+
 def short_key(key: bytes) -> bytes:
     """Return a routing key unchanged, or its digest if it is long.
 

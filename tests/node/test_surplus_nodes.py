@@ -19,6 +19,9 @@ from dynamo_py.wire.peer.membership import MemberEntry
 
 CLUSTER = b"c" * 16
 
+# A test's process has other threads, unlike the supervisor that forks to read a directory.
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+
 
 def member(number, **changes):
     name, machine = (f"a-{number}", "a") if number > 1 else ("a", "")

@@ -10,6 +10,7 @@ from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import Requests, ask_for
 from dynamo_py.errors import PermissionDenied, ProtocolError
 from dynamo_py.wire.client.changes import ExpireCursors
+from dynamo_py.wire.keys import common_prefix
 from dynamo_py.wire.reasons.compat import is_unknown_message
 
 
@@ -42,13 +43,7 @@ async def expire_cursors(
         is_expired = all([await expire(prefix) for prefix in target.in_buckets(bucket).prefixes])
         if not is_expired and bucket in bounds:
             lowest, highest = bounds[bucket]
-            is_expired = await expire(_common_prefix(lowest, highest))
+            is_expired = await expire(common_prefix(lowest, highest))
         if not is_expired:
             denied.append(bucket)
     return denied
-
-
-def _common_prefix(low: bytes, high: bytes) -> bytes:
-    while not high.startswith(low):
-        low = low[:-1]
-    return low

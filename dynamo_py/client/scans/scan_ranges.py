@@ -20,7 +20,7 @@ from dynamo_py.errors import InvalidRequest
 from dynamo_py.ring import is_sorted
 from dynamo_py.runtime.observability.printable import MESSAGE_CHARACTERS_MAX
 from dynamo_py.runtime.observability.shell import command, quoted
-from dynamo_py.wire.keys import SEPARATOR, key_bytes, text_or_bytes
+from dynamo_py.wire.keys import SEPARATOR, common_prefix, key_bytes, text_or_bytes
 from dynamo_py.wire.limits import check_bound, cursor_text
 from dynamo_py.wire.reasons.advice import advised
 
@@ -88,7 +88,7 @@ def scan_range(
     if bounds and is_sorted(bucket):
         key_prefix = max(key_prefix, _group_of(*bounds.values()), key=len)
     if len(bounds) == 2:  # Every key between the two bounds starts with their common prefix.
-        key_prefix = _common_prefix(low, high)
+        key_prefix = common_prefix(low, high)
     keys = ScanRange(
         bucket + key_prefix,
         low=bucket + low if low else b"",
@@ -118,13 +118,6 @@ def warn_if_unsorted(asked: ScanRange, limit: int | None) -> None:
         while frame.f_back and frame.f_globals.get("__name__", "").startswith("dynamo_py."):
             frame, level = frame.f_back, level + 1
         warnings.warn(text, stacklevel=level)
-
-
-def _common_prefix(one: bytes, other: bytes) -> bytes:
-    for length, (byte, other_byte) in enumerate(zip(one, other, strict=False)):
-        if byte != other_byte:
-            return one[:length]
-    return one[: len(other)]
 
 
 def _group_of(first: bytes, *others: bytes) -> bytes:

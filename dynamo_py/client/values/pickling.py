@@ -55,10 +55,8 @@ _STRUCT_INTERNALS = ("__struct_", "__msgspec_", "__annotat", "__slot", "__orig_b
 """The prefixes of the attributes that a struct gets when its class is created."""
 
 # A string makes pickle store a reference to the module's attribute of that name.
-if sys.version_info < (
-    3,
-    15,
-):  # Later, they share a type with all other sentinels.
+# From Python 3.15 on, these markers share their type with all sentinels, which pickle that way.
+if sys.version_info < (3, 15):
     copyreg.pickle(type(dataclasses.MISSING), lambda _: "MISSING")
     copyreg.pickle(type(dataclasses.KW_ONLY), lambda _: "KW_ONLY")
 
@@ -101,10 +99,11 @@ def _resolve_annotations(kind: Any) -> None:
         return
     if any(own[name] != resolved[name] for name in own):
         annotations = kind.__annotations__ = {name: resolved[name] for name in own}
-        if is_typed_dict(kind):  # That has removed the function from which subclasses inherit keys.
+        # The assignment clears `__annotate__`, from which a TypedDict's subclasses get its keys.
+        if is_typed_dict(kind):
             kind.__annotate__ = lambda _: dict(annotations)
             inspect.get_annotations(kind)  # cloudpickle copies only the cached result.
-    # These keep the forward references from the time when the class was defined.
+    # The fields of attrs classes and dataclasses keep their own copies of the forward references.
     for field in vars(kind).get("__attrs_attrs__", ()):
         parameters = getattr(kind, "__attrs_init__", kind.__init__).__annotations__
         if field.name in resolved and parameters.get(field.alias) is field.type:
@@ -158,7 +157,7 @@ def _is_script_alias(value: object) -> TypeGuard[TypeAliasType]:
 
 
 def _contains_itself(alias: Any) -> bool:
-    """Return whether an alias is recursive without a class in between. No call can build that."""
+    """Return whether an alias refers to itself without a class, so `_new_alias` cannot copy it."""
     found = [alias.__value__]
     for each in found:  # The list grows during the loop.
         inner = [each.__value__] if isinstance(each, TypeAliasType) else get_args(each)

@@ -159,7 +159,7 @@ Reply = tuple[int, Message, int]
 """A request's id, the message that answers the request, and additional flags for its frame."""
 
 
-def one_by_one[L: "LinkCore"](
+def one_by_one[L: LinkCore](
     handle: Callable[[L, Frame], None],
 ) -> Callable[[L, Sequence[Frame]], None]:
     """Turn a handler of single requests into a `LinkOwner.handle` callback."""

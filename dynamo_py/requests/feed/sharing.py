@@ -46,6 +46,7 @@ from dynamo_py.wire.client.changes import (
     ReadChanges,
     SweepOffset,
 )
+from dynamo_py.wire.keys import common_prefix
 
 PAUSE_S = 0.04
 """Minimum time between two sweeps of a bucket, in which the readers send their next requests."""
@@ -162,9 +163,7 @@ def _oldest_time(position: FeedPosition) -> int:
 
 def _common_prefix(readers: Iterable[_Reader]) -> bytes:
     prefixes = [reader.asked.prefix for reader in readers]
-    first, last = min(prefixes, default=b""), max(prefixes, default=b"")
-    # `last` is shorter than `first` only if they differ before its end.
-    return next((first[:at] for at, byte in enumerate(first) if byte != last[at]), first)
+    return common_prefix(min(prefixes, default=b""), max(prefixes, default=b""))
 
 
 class _Queue:

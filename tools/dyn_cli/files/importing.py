@@ -32,7 +32,7 @@ from dynamo_py.client.routing.requests import Requests
 from dynamo_py.client.routing.upload_window import UploadWindow
 from dynamo_py.errors import DynamoError, InvalidRequest, PermissionDenied
 from dynamo_py.wire.client.backups import EXPIRED, SavedValue
-from dynamo_py.wire.keys import routing_key
+from dynamo_py.wire.keys import common_prefix, routing_key
 
 IN_FLIGHT_MAX = 8
 """Maximum number of messages in flight. Each message has up to 128 keys or one large value."""
@@ -175,7 +175,7 @@ class Importer:
         is_scanned = keys.rows() > LOOKED_UP_MAX
         if is_scanned:
             # In each bucket, scan only the prefix that its lowest and highest imported key share.
-            prefixes = prefixes_for([_common_prefix(*each) for each in keys.bounds().values()])
+            prefixes = prefixes_for([common_prefix(*each) for each in keys.bounds().values()])
             try:
                 # The function says that no other key in the cluster counts as a difference.
                 await comparison.scan(prefixes, lambda key: False)
@@ -336,8 +336,3 @@ class Importer:
 def _are_unmerged_states(values: list[SavedValue]) -> bool:
     """Return whether ``values`` are several concurrent states of one counter, set or map."""
     return len(values) > 1 and len(with_merged_states(values)) == 1
-
-
-def _common_prefix(low: bytes, high: bytes) -> bytes:
-    differing = (at for at, (a, b) in enumerate(zip(low, high, strict=False)) if a != b)
-    return low[: next(differing, len(low))]
