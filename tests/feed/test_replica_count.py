@@ -9,7 +9,7 @@ from dynamo_py import CursorExpired
 from dynamo_py.background.copying.departing_logs import DepartingLogs
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated
+from simulated_feeds import NO_REPAIR, fill, grow, roll_back_all, rolling_restart, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -144,5 +144,44 @@ async def test_a_copied_log_still_reveals_a_rollback(sim, bucket):
     await rolling_restart(sim, first, wipe=True)
     await set_replicas(sim, 1)
     assert (await read_all(bucket, earlier, "g/"))[0] == []
+    with pytest.raises(CursorExpired):
+        await read_all(bucket, lost, "g/")
+
+
+@simulated(5, partitions=16)
+async def test_a_proven_outage_in_the_only_log_is_not_taken_for_a_rollback(sim, bucket):
+    await fill(bucket, KEYS)
+    feed = bucket.changes(await cursor_now(bucket))
+    sim.crash(1)
+    sim.crash(2)
+    await trio.sleep(20)
+    await feed.poll(2)
+    sim.restart(1)
+    sim.restart(2)
+    await sim.wait_converged()
+    values = await fill(bucket, KEYS, "later")
+    await set_replicas(sim, 1)
+    await grow(sim, 1)
+    assert dict((await read_all(bucket, feed.cursor))[0]) == values
+
+
+@simulated(**NO_REPAIR)
+async def test_a_log_with_a_proven_outage_is_no_witness(sim, bucket):
+    bucket = sim.store.bucket("sorted/b", codec="json")
+    _, (first, second, last) = primaries(sim, b"sorted/b\0g/k")
+    earlier = await cursor_now(bucket, "g/")
+    sim.crash(last)
+    await trio.sleep(10)
+    await bucket.put("g/k", 1)
+    _, lost = await read_all(bucket, earlier, "g/")
+    for k in (first, second):
+        sim.crash(k)
+        sim.host(k).disk.wipe()
+    for k in (last, first, second):
+        sim.restart(k)
+    await sim.wait_converged()
+    await set_replicas(sim, 1)
+    await set_replicas(sim, 3)
+    assert not (await bucket.get("g/k")).exists
     with pytest.raises(CursorExpired):
         await read_all(bucket, lost, "g/")

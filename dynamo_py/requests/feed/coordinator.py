@@ -276,6 +276,8 @@ class _PageReader:
         self._expired: set[int] = set()
         self._suspects: dict[tuple[int, bytes], LogState] = {}
         """The states of the logs whose inherited downtime no witness has explained."""
+        self._outages: set[tuple[int, bytes]] = set()
+        """The logs whose inherited downtime is the outage of a node that the reader has skipped."""
         self._in_gap: set[tuple[int, bytes]] = set()
         """The logs that were serving no readers when their partition was last read."""
         self._former_starts: dict[bytes, dict[int, int] | None] = {}
@@ -297,8 +299,10 @@ class _PageReader:
             self._judge(await self._list(ignores_inherited=False))
         # If a suspected rollback may be a mere outage of a log's earlier owner, list again without
         # the downtimes of those owners.
-        if (self._deferred or self._expired) and self._weigh_downtimes(await self._find_outages()):
-            self._judge(await self._list(ignores_inherited=True))
+        if self._deferred or self._expired:
+            self._outages = await self._find_outages()
+            if self._weigh_downtimes():
+                self._judge(await self._list(ignores_inherited=True))
         self._check_cursor()
         end = common_end(each.end for each in self._lists.values())
         keys = [(partition, key) for partition, key in self._keys(end) if key.startswith(wanted)]
@@ -618,14 +622,14 @@ class _PageReader:
     async def _find_outages(self) -> set[tuple[int, bytes]]:
         """Return the logs whose inherited downtime is provably the outage of a skipped node.
 
-        Transfers can copy one downtime into several logs. The node that was down still has the
-        original, and the cursor shows whether the reader got an answer from that node meanwhile.
+        The node that was down still has the original downtime, and the cursor shows whether the
+        reader got an answer from that node meanwhile.
         """
         sweep, members = self._sweep, self._view.local_nodes
         suspects = [log for log, state in self._states.items() if state is LogState.TRIMMED]
         quorum = majority(self._view.ring.replicas_in_force)
         counts = Counter(at for at, _ in suspects)
-        doubtful = [at for at, count in counts.items() if count >= quorum]
+        doubtful = [at for at, count in counts.items() if count >= quorum or at in self._expired]
         skipped = set(filter(sweep.was_skipped, members))
         if not (doubtful and skipped):
             return set()
@@ -650,14 +654,13 @@ class _PageReader:
                 inherited[partition, node].append((partition, start, end) in outages)
         return {log for log, are_outages in inherited.items() if all(are_outages)}
 
-    def _weigh_downtimes(self, outages: set[tuple[int, bytes]]) -> bool:
+    def _weigh_downtimes(self) -> bool:
         """Decide which signs of a rollback count, and return whether any of them may be an outage.
 
         If a node that the reader has skipped hands a log over, the new owner only knows that the
         log was not running at the cursor's time. A rollback affects a majority, and leaves no log
         that was running. So a witness refutes it, and a primary that has not answered still may.
-
-        ``outages`` is the result of `_find_outages`.
+        A proven outage needs no witness, because it is no sign of a rollback.
         """
         sweep = self._sweep
         # Without a skipped node or a deferred partition, every node has answered the reader's last
@@ -669,13 +672,14 @@ class _PageReader:
         for partition in trimmed:
             logs = self._logs(partition)
             # A log that may have been rolled back is reported as trimmed.
-            suspects = [node for node, log in logs.items() if log is LogState.TRIMMED]
+            reported = [node for node, log in logs.items() if log is LogState.TRIMMED]
+            suspects = [node for node in reported if (partition, node) not in self._outages]
             # The states of the witnesses' logs. `UNKNOWN` means that a witness may still answer.
             witnesses = {log for node, log in logs.items() if self._is_witness(partition, node)}
             # An unexplained downtime in a majority of the logs counts as a rollback.
-            if sum((partition, node) not in outages for node in suspects) >= majority(len(logs)):
+            if len(suspects) >= majority(len(logs)):
                 return False
-            if LogState.COMPLETE in witnesses:
+            if LogState.COMPLETE in witnesses or not suspects:
                 may_be_outage = True
                 continue
             # Leave the question open if the partition would expire, but a witness has yet to
@@ -686,10 +690,14 @@ class _PageReader:
                 self._suspects[partition, node] = LogState.UNKNOWN if is_open else LogState.TRIMMED
         return may_be_outage
 
+    def _served_no_readers(self, partition: int, node: bytes) -> bool:
+        """Return whether the partition's last read is within a gap or an outage of a node's log."""
+        return (partition, node) in self._in_gap or (partition, node) in self._outages
+
     def _is_witness(self, partition: int, node: bytes) -> bool:
         """Return whether nothing shows that a node's log missed the partition's last read."""
         sweep = self._sweep
-        if (partition, node) in self._in_gap:
+        if self._served_no_readers(partition, node):
             return False
         # The cursor has no details for this partition, so judge by the whole previous sweep.
         if partition not in sweep.last_read and not sweep.was_present(partition, node):
@@ -705,7 +713,7 @@ class _PageReader:
         sweep, listed = self._sweep, self._lists.get(node)
         if listed is None:
             return False
-        if (partition, node) in self._in_gap:
+        if self._served_no_readers(partition, node):
             return True
         if sweep.was_present(partition, node):
             # The cursor says that the node took part. The node reports every read after its promise
