@@ -7,7 +7,7 @@ clock. None of it does any I/O.
     minter, write_ids, attempts, hlc         issue dots; write ids and their attempts; timestamps
     visibility, intents                      the values that readers see; unfinished transactions
     data_types, excerpts                     CRDT merges: counters, sets and maps
-    resets, removals                         deletes of CRDTs that race with changes
+    resets, removals, renewals               deletes and TTLs of CRDTs that race with changes
     late_siblings, races                     writes that a backup has missed; races to warn about
     field_changes, field_times, field_merge  merging by field
     codec, bare_records                      the encoding of records and contexts

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.field_times import times_of
-from dynamo_py.causality.hlc import milliseconds, timestamp_at
+from dynamo_py.causality.hlc import milliseconds
 from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling
 from dynamo_py.causality.write_ids import original_timestamp_of
 
@@ -50,31 +50,11 @@ def has_expiry_raced(record: Record, now_ms: int) -> bool:
     if len(siblings) < 2 or not any(s.expires_ms and type(s) is not Sibling for s in siblings):
         return False
     values = record.values(0)  # At time 0, no value has expired.
-    if len(values) < 2:
+    if len(values) < 2 or any(map(data_type_of, values)):
         return False
-    if any(map(data_type_of, values)):
-        return _has_outlived_version(values, now_ms)
     if any(TIMES_FIELD in each.value_fields for each in values):
         return _has_expired_edit(values, now_ms)
     return _has_cancelled_expire(values)
-
-
-def _has_outlived_version(values: Sequence[Sibling], now_ms: int) -> bool:
-    """Return whether a CRDT's version has expired, although another one was renewed in time."""
-    expired = [(_ttl_set_at(s), s.expires_ms) for s in values if not s.is_value_at(now_ms)]
-    if not expired:
-        return False
-    renewals = [
-        _ttl_set_at(each)
-        for each in values
-        # A counter's TTL is no renewal, because it starts a new time window.
-        if each.is_value_at(now_ms) and not (each.expires_ms and data_type_of(each) == "counter")
-    ]
-    return any(set_at < at < timestamp_at(end_ms) for set_at, end_ms in expired for at in renewals)
-
-
-def _ttl_set_at(version: Sibling) -> int:
-    return max(version.expiry_stamp.timestamp, version.expiry_origin.ttl_set_at)
 
 
 def _has_expired_edit(values: Sequence[Sibling], now_ms: int) -> bool:

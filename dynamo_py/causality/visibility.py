@@ -4,8 +4,9 @@ A key exists if `visible_values` returns anything. Gets, scans, counts, index qu
 feed, backups and restores all call that function, so they cannot disagree. It applies these rules:
 
 1. A tombstone or an expired sibling is not a value.
-2. The versions of a counter, set or map expire separately. An expired version contributes no
-   entries, but the entries that it has removed stay removed.
+2. The versions of a counter, set or map expire separately, unless their lifetimes overlap
+   (`dynamo_py.causality.renewals`). An expired version contributes no entries, but the entries that
+   it has removed stay removed.
 3. A version also counts as expired if another version shows that a node has seen it expire
    (`TypeState.expired_ms`). This node's clock may be behind that node's clock.
 4. Under last-write-wins, only the newest write counts, even if it is a delete or has expired. This
@@ -31,6 +32,7 @@ from dynamo_py.causality.data_types import (
     merged_state,
 )
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.renewals import renewed
 from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import Record, Sibling
 from dynamo_py.errors import ProtocolError
@@ -56,7 +58,7 @@ def live_values(record: Record, now_ms: int) -> tuple[Sibling, ...]:
     """Return the values at ``now_ms``, oldest first, including the losers of last-write-wins."""
     if len(record.siblings) < 2:
         return record.values(now_ms)
-    if (siblings := reconciled(record.siblings)) is not record.siblings:
+    if (siblings := renewed(reconciled(record.siblings))) is not record.siblings:
         record = replace(record, siblings=siblings)
     values = oldest_first(record, now_ms)
     # Apply rules 2 and 3 to each CRDT type. The empty type stands for plain values.

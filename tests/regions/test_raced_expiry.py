@@ -139,9 +139,7 @@ async def test_readers_warn_if_an_edit_has_a_cancelled_expire(sim, eu, us, resol
 
 @pytest.mark.parametrize("renews_first", [False, True])
 @in_two_regions
-async def test_readers_warn_if_a_change_has_expired_beside_a_renewed_crdt(
-    sim, eu, us, renews_first, caplog
-):
+async def test_a_change_lives_as_long_as_a_concurrent_renewal(sim, eu, us, renews_first):
     await eu.admin.set_bucket("sliding", ttl=30)
     await eu.bucket("b").set_of("set").add(1, ttl=30)
     await eu.bucket("b").counter("counter").add(1, ttl=30)
@@ -156,9 +154,35 @@ async def test_readers_warn_if_a_change_has_expired_beside_a_renewed_crdt(
         await trio.sleep(20)
     sim.heal()
     await caught_up(sim)
-    for name, key in ("b", "set"), ("b", "counter"), ("sliding", "set"):
-        assert await warns(us.bucket(name), key, caplog), (name, key)
-    assert not await warns(us.bucket("b"), "window", caplog)
+    for store in (eu, us):
+        assert await store.bucket("b").set_of("set").value() == {1, 10, 100}
+        assert await store.bucket("b").counter("counter").value() == 111
+        assert await store.bucket("sliding").set_of("set").value() == {10, 100}
+        assert await store.bucket("b").counter("window").value() == (10 if renews_first else 100)
+    await us.bucket("b").set_of("set").add(2)
+    assert await us.bucket("b").set_of("set").value() == {1, 2, 10, 100}
+    assert 900 < await us.bucket("b").ttl("set") < 1000
+
+
+@pytest.mark.parametrize("renewal", ["add", "expire", "too late"])
+@in_two_regions
+async def test_only_timely_renewals_keep_a_change_during_a_long_split(sim, eu, us, renewal):
+    await eu.admin.set_bucket("b", ttl=30)
+    near = eu.bucket("b").set_of("set")
+    await near.add("old")
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").set_of("set").add("far")
+    for _ in range(4):
+        await trio.sleep(20)
+        if renewal == "add":
+            await near.add("near")
+        elif renewal == "expire":
+            await eu.bucket("b").expire("set", 30)
+    await near.add("near")
+    sim.heal()
+    await caught_up(sim)
+    assert await near.value() == ({"near"} if renewal == "too late" else {"old", "far", "near"})
 
 
 @in_regions({"eu": 1, "us": 1, "ap": 1}, replicas=1)
