@@ -1532,7 +1532,7 @@ class Bucket(Generic[V]):
 
         The new value expires after ``ttl`` seconds, or never with ``ttl=NEVER``. Without ``ttl``,
         a permanent value stays permanent. A new or expiring value gets the bucket's TTL, or keeps
-        its expiry time if the bucket has none.
+        its expiry time if the bucket has none. Headers that an HTTP client has stored are kept.
 
         Clients that reach different nodes, as in a network split, can still create siblings.
         ``resolve`` merges them before ``change`` runs. It is a function that receives the list of

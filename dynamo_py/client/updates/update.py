@@ -20,9 +20,10 @@ from typing import Any, NamedTuple, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dynamo_py.causality import decode_record
+from dynamo_py.causality import EMPTY, Record, decode_outline, decode_record, has_fields
 from dynamo_py.causality.field_changes import Baseline, FieldChange, split_context
-from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES, TIMES_FIELD
+from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client import strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.results import (
@@ -112,6 +113,7 @@ class SendWrite(Protocol):
         expires_ms: int | None,
         expiry_seen: int | None,
         change: FieldChange | None,
+        metadata: dict[str, bytes],
     ) -> Awaitable[Stored]:
         """With ``is_change``, raise `ConditionFailed` if the key was written since ``context``."""
         ...
@@ -153,12 +155,14 @@ class Update:
         resolve: Resolver | None,
         ttl: TtlLike,
         timeout_s: float,
+        merges_siblings: bool,
     ) -> None:
         self._requests = requests
         self._queues = queues
         self._target = target
         self._change = change
         self._resolve = resolve
+        self._merges_siblings = merges_siblings
         self._lifetime = lifetime_of(ttl)
         self._left = Countdown(requests, timeout_s)
         self._timeout_s = timeout_s
@@ -183,12 +187,12 @@ class Update:
         """The watch of the function's latest run. One run may change the key with a separate call,
         for example to create it, but a retry must not repeat that."""
 
-    async def run(self, *, merges_siblings: bool) -> Updated:
+    async def run(self) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
-        done = await self._apply(merges_siblings=merges_siblings)
+        done = await self._apply()
         return updated(with_change(done, self._field_change), self._value)
 
-    async def _apply(self, *, merges_siblings: bool) -> Stored:
+    async def _apply(self) -> Stored:
         """Join the key's queue, follow its steps, and return the result of the write."""
         ticket = self._ticket
         outer = _changing.get()
@@ -229,7 +233,7 @@ class Update:
             # Report that this update changed no value, although its round has written.
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
         # Siblings of a value that merges by field need no further write: reads merge them.
-        if not merges_siblings or done.siblings_count < 2 or self._field_change:
+        if not self._merges_siblings or done.siblings_count < 2 or self._field_change:
             return done
         try:
             return await self._merge_siblings(done)
@@ -374,7 +378,12 @@ class Update:
         version = context, expiry_timestamp_in(read)
         is_confirmed = self._ticket.queue.conflicts and version == self._version_read
         self._version_read = version
-        before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
+        before = unchanged_draft(
+            found,
+            read,
+            checks_expiry=found.exists and not is_confirmed,
+            has_one_winner=not self._merges_siblings,
+        )
         # The context has a baseline, which describes the fields that were read, only if the bucket
         # merges by field.
         if baseline is None:
@@ -500,6 +509,7 @@ class Update:
             expires_ms=draft.expires_ms,
             expiry_seen=draft.expiry_seen,
             change=draft.change,
+            metadata=draft.metadata,
         )
 
     async def _merge_siblings(self, done: Stored) -> Stored:
@@ -578,18 +588,33 @@ def _may_be_changed(key: str | bytes) -> NodeUnavailable:
     )
 
 
-def unchanged_draft(found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False) -> Draft:
-    """Return a draft without data that has the context and the expiry time of a read.
+def unchanged_draft(
+    found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False, has_one_winner: bool = False
+) -> Draft:
+    """Return a draft without data that has the context, expiry time and metadata of a read.
 
     The TTL is the longest remaining TTL of the visible values, or 0 if any of them never expires.
     """
     left_ms = ttl_ms(ttl_of(found))
+    # Stamps and metadata are named fields, so a record without any need not be decoded.
+    record = decode_outline(read.record) if read.record and has_fields(read.record) else EMPTY
     # With this, a node notices an `expire` that follows the read, and keeps its expiry time.
-    expiry_seen = expiry_timestamp_in(read) if found.exists else None
+    expiry_seen = record.expiry_timestamp() if found.exists else None
     expires_ms = None
     if found.exists:  # An exact time also keeps the bucket's TTL away from a permanent value.
         expires_ms = read.now_ms + left_ms if left_ms else NEVER_EXPIRES
-    return Draft(None, left_ms, plain_context(found), expiry_seen, expires_ms, checks_expiry)
+    metadata = {} if record is EMPTY else _metadata(record, read.now_ms, has_one_winner)
+    context = plain_context(found)
+    return Draft(None, left_ms, context, expiry_seen, expires_ms, checks_expiry, None, metadata)
+
+
+def _metadata(record: Record, now_ms: int, has_one_winner: bool) -> dict[str, bytes]:
+    """Return the named fields of the visible values. The newest value with a field wins."""
+    fields: dict[str, bytes] = {}
+    for value in visible_values(record, now_ms, has_one_winner):
+        fields |= value.value_fields
+    fields.pop(TIMES_FIELD, None)  # These times describe the old value.
+    return fields
 
 
 def _refuse_data_type(found: Fetched) -> None:

@@ -84,6 +84,8 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     """Whether a write with a new TTL must fail if the value that was read has expired since."""
     change: FieldChange | None = None
     """The fields that the round has changed, if the bucket merges by field."""
+    metadata: dict[str, bytes] = {}
+    """The named fields to keep, such as the content type and the index terms of an HTTP client."""
 
 
 class Ticket:

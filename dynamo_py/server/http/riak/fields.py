@@ -1,6 +1,6 @@
 """The names of the fields (`Put.fields`) in which HTTP metadata is stored with a value.
 
-Each sibling has its own fields. They are dropped when a Python client overwrites the value.
+Each sibling has its own fields. A Python client's `update` keeps them, but a put drops them.
 `dynamo_py.causality.data_types` defines one more field, ``type``.
 """
 

@@ -1,0 +1,65 @@
+"""A Python client's edit keeps the headers that an HTTP client has stored with the value."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from dynamo_py import DELETE
+
+HEADERS = {
+    "Content-Type": "application/vnd.person+json",
+    "X-Riak-Index-city_bin": "oslo",
+    "X-Riak-Meta-Owner": "crm",
+}
+
+
+def stored_headers(ask, key):
+    response, _ = ask("GET", key)
+    assert response.status == 200
+    return {name: response.headers[name] for name in HEADERS}
+
+
+@pytest.mark.parametrize("ttl", [None, 1000])
+@pytest.mark.parametrize("resolver", ["", "last_write_wins", "fields"])
+def test_an_update_keeps_the_headers_and_the_index_terms(node, ask, resolver, ttl):
+    name = f"updated-{resolver}-{ttl}"
+    bucket = node.store.bucket(name, codec="json", resolver=resolver or None)
+    ask("PUT", f"/buckets/{name}/keys/ann", b'{"visits":0}', **HEADERS)
+    for _ in range(2):
+        bucket.update("ann", lambda old: {"visits": old["visits"] + 1}, ttl=ttl)
+    assert bucket.get("ann").one() == {"visits": 2}
+    assert stored_headers(ask, f"/buckets/{name}/keys/ann") == HEADERS
+    assert json.loads(ask("GET", f"/buckets/{name}/index/city_bin/oslo")[1]) == {"keys": ["ann"]}
+    bucket.update("ann", lambda _: DELETE)
+    bucket.update("ann", lambda _: {"visits": 0})
+    assert json.loads(ask("GET", f"/buckets/{name}/index/city_bin/oslo")[1]) == {"keys": []}
+
+
+@pytest.mark.parametrize(
+    ("resolver", "city"), [("union", "oslo"), ("fields", "oslo"), ("last_write_wins", None)]
+)
+def test_an_update_keeps_the_headers_of_the_siblings_that_it_merges(node, ask, resolver, city):
+    key = f"/buckets/merged-{resolver}/keys/ann"
+    ask("PUT", key, b'{"a":1}', **HEADERS)
+    ask("PUT", key, b'{"b":2}', Content_Type="application/json", X_Riak_Meta_Owner="shop")
+    node.store.bucket(f"merged-{resolver}", codec="json", resolver=resolver).update("ann", dict)
+    assert list(stored_headers(ask, key).values()) == ["application/json", city, "shop"]
+
+
+@pytest.mark.parametrize("ttl", [None, 1000])
+def test_a_transaction_keeps_the_headers_of_the_value_that_it_has_read(node, ask, ttl):
+    bucket, key = node.store.bucket("strong/kept", codec="json"), f"ann-{ttl}"
+    path = f"/types/strong/buckets/kept/keys/{key}"
+    ask("PUT", path, b"0", **HEADERS)
+    bucket.update(key, lambda old: old + 1)
+
+    def add_two(tx):
+        for _ in range(2):
+            tx.write(bucket, key, tx.read(bucket, key) + 1, ttl=ttl)
+
+    node.store.transaction(add_two)
+    assert (bucket.get(key).one(), stored_headers(ask, path)) == (3, HEADERS)
+    node.store.transaction(lambda tx: tx.write(bucket, key, 0))
+    assert stored_headers(ask, path)["X-Riak-Meta-Owner"] is None
