@@ -31,7 +31,7 @@ The expiry time is the only part of a sibling that can change. A changed sibling
 gets an `ExpiryStamp` in a reserved named field. In a merge, each remaining sibling takes the expiry
 time from the latest change to the same write. An *edit* (an update, or a change of a CRDT) replaces
 a sibling. It therefore also takes the time from other versions, even superseded ones, unless it had
-already expired next to the changed version. Plain values must have the same `ExpiryOrigin`. These
+already expired next to the changed version. Plain values must share an `ExpiryOrigin`. These
 rules for edits are not associative, but stamps only increase, so replicas still converge.
 
 Invariants:
@@ -46,6 +46,7 @@ version vector set).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, NamedTuple
@@ -123,6 +124,13 @@ class ExpiryOrigin(NamedTuple):
     """The timestamp of the last edit that has set a TTL because of the old expiry time, or 0."""
     expires_ms: Annotated[int, msgspec.Meta(ge=0)] = NEVER_EXPIRES
     """The expiry time that this edit has set."""
+    merged_ids: tuple[bytes, ...] = ()
+    """If the write ``write_id`` has merged values of several origins, their ``write_id``."""
+
+    @property
+    def write_ids(self) -> set[bytes]:
+        """The origins whose `expire` concerns this edit."""
+        return {self.write_id, *self.merged_ids}
 
     def encode(self) -> bytes:
         """Return the content of `ORIGIN_FIELD`."""
@@ -639,7 +647,7 @@ def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:
 
 
 def _with_latest_expiry(
-    sibling: Sibling, changes: Iterable[Sibling], kept: Sequence[Sibling]
+    sibling: Sibling, changes: Sequence[Sibling], kept: Sequence[Sibling]
 ) -> Sibling:
     """Return ``sibling`` with the expiry time from the latest of ``changes`` that applies to it.
 
@@ -654,6 +662,9 @@ def _with_latest_expiry(
             expires_ms = sibling.expiry_after(stamp, change.expires_ms)
             # If that time had passed when this version was written, its edit would be lost.
             is_in_time = not NEVER_EXPIRES < expires_ms <= milliseconds(sibling.timestamp)
+            is_shorter = NEVER_EXPIRES < expires_ms < (sibling.expires_ms or math.inf)
+            if is_shorter and not _has_reached_all_origins(sibling, stamp, changes):
+                continue  # It would also end a merged value for which it was not meant.
             if is_in_time and not _had_expired_beside(sibling, change, kept):
                 latest = max(latest, (stamp, expires_ms))
     stamp, expires_ms = latest
@@ -671,7 +682,15 @@ def _are_versions(sibling: Sibling, change: Sibling) -> bool:
         # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
         # would never accept another expiry time for such a write, so replicas would not converge.
         return sibling.expiry_stamp > NO_STAMP
-    return change.expiry_origin.write_id == sibling.expiry_origin.write_id
+    return not change.expiry_origin.write_ids.isdisjoint(sibling.expiry_origin.write_ids)
+
+
+def _has_reached_all_origins(edit: Sibling, stamp: ExpiryStamp, changes: Iterable[Sibling]) -> bool:
+    """Return whether the `expire` with ``stamp`` has changed all values that ``edit`` merges."""
+    origin = edit.expiry_origin
+    origins = [each.expiry_origin for each in changes if each.expiry_stamp == stamp]
+    reached = set().union(*(each.write_ids for each in origins))
+    return origin.write_id in reached or reached.issuperset(origin.merged_ids)
 
 
 def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:

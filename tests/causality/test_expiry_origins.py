@@ -68,16 +68,22 @@ class Key:
             write = replace(write, value=encode_change(operation), data_type=self.data_type)
             if call not in ("keep", "permanent"):
                 write = replace(write, expires_ms=new_ms, has_default_ttl=call == "renew")
-        elif call == "renew" and expiry_of(held):
+        elif call == "renew" and latest_expiry_of(held):
             write = replace(
                 write, expires_ms=new_ms, has_default_ttl=True, expiry_seen=IF_NOT_EXPIRED
             )
         elif call in ("keep", "renew"):
-            write = replace(write, expires_ms=expiry_of(held), expiry_seen=held.expiry_timestamp())
+            seen = held.expiry_timestamp()
+            write = replace(write, expires_ms=latest_expiry_of(held), expiry_seen=seen)
         elif call == "ttl":
             write = replace(write, expires_ms=new_ms)
         stored = encode_record(held) if held.siblings else None
         return decode_record(self.maker.after(0, b"k", stored, write, None).encoded)
+
+
+def latest_expiry_of(record):
+    times_ms = [each.expires_ms for each in record.values(0)]
+    return min(times_ms) and max(times_ms)
 
 
 def expiry_of(record):
@@ -188,6 +194,36 @@ def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():
     stale = key.after(start, "expire")
     merged = key.after(start.merge(key.after(EMPTY, "permanent")), "keep")
     assert expiry_of(merged.merge(stale)) == 0
+
+
+@pytest.mark.parametrize("edit", EDITS[""])
+@pytest.mark.parametrize("start", ["ttl", "permanent"])
+@pytest.mark.parametrize("expire", EXPIRES)
+def test_an_unseen_expire_of_all_siblings_reaches_their_merge(start, edit, expire):
+    for seed in range(10):
+        key = Key("", seed)
+        both = key.after(EMPTY, start).merge(key.after(EMPTY, start))
+        merged = key.after(key.after(both, edit), "keep")
+        stale = key.after(both, expire)
+        for other in (stale, key.after(stale, "keep")):
+            assert merged.merge(other) == other.merge(merged)
+            assert expiry_of(merged.merge(other)) == key.model_ms
+
+
+def test_an_unseen_extension_of_either_sibling_reaches_their_merge():
+    key = Key("")
+    values = key.after(EMPTY, "ttl"), key.after(EMPTY, "ttl")
+    merged = key.after(merge_all(values), "keep")
+    assert all(expiry_of(merged.merge(key.after(each, "never"))) == 0 for each in values)
+
+
+def test_a_merge_is_not_changed_by_an_expire_that_it_has_seen():
+    for seed in range(10):
+        key = Key("", seed)
+        cancelled = key.after(key.after(EMPTY, "ttl"), "never")
+        latest = key.after(cancelled, "expire")
+        merged = key.after(latest.merge(key.after(EMPTY, "ttl")), "keep")
+        assert merged.merge(cancelled) == merged.merge(latest) == merged
 
 
 def test_an_expire_does_not_revive_an_expired_sibling_with_the_same_origin():

@@ -174,26 +174,39 @@ def with_origin(new: Sibling, held: Record, now_ms: int, *, has_default_ttl: boo
     """
     data_type = data_type_of(new)
     values = [each for each in held.values(now_ms) if data_type_of(each) == data_type]
-    # An `expire` of one value says nothing about a merge with an unrelated value.
-    if not data_type and len(values) > 1 and len({s.expiry_origin.write_id for s in values}) > 1:
-        return new
     kept = [each for each in values if each.expires_ms == new.expires_ms]
     is_first_ttl = data_type == "counter" and not any(each.expires_ms for each in values)
     if not (kept or (values and new.expires_ms and (is_first_ttl or has_default_ttl))):
         return new
     source = max(kept or values, key=_stamp_to_inherit if data_type else _by_stamp)
     stamp = _stamp_to_inherit(source) if data_type else source.expiry_stamp
+    origin = source.expiry_origin
+    if not data_type and len(values) > 1:
+        stamp, origin = _after_merge(new, values, stamp, origin)
     if stamp.timestamp:
         new = with_expiry(new, new.expires_ms, stamp)
-    origin = source.expiry_origin
     if not kept:
-        origin = ExpiryOrigin(origin.write_id, new.timestamp, new.expires_ms)
+        origin = origin._replace(ttl_set_at=new.timestamp, expires_ms=new.expires_ms)
     if data_type:
         # All versions of a CRDT belong together, so it needs an origin only for `ttl_set_at`.
         if kept and origin.ttl_set_at <= stamp.timestamp:
             return new
         origin = origin._replace(write_id=b"")
     return with_field(new, ORIGIN_FIELD, origin.encode())
+
+
+def _after_merge(
+    new: Sibling, values: list[Sibling], stamp: ExpiryStamp, origin: ExpiryOrigin
+) -> tuple[ExpiryStamp, ExpiryOrigin]:
+    """Return the ``stamp`` and ``origin`` of the update ``new``, which merges plain ``values``."""
+    merged_ids = sorted({each.expiry_origin.write_id for each in values})
+    if len(merged_ids) == 1:
+        return stamp, origin
+    stamps = {each.expiry_stamp for each in values}
+    if len(stamps) > 1:
+        # Override an `expire` of only some values, instead of passing it on to the others' edits.
+        stamp = ExpiryStamp(later(0, max(stamps).timestamp), is_change=False)
+    return stamp, origin._replace(write_id=new.write_id, merged_ids=tuple(merged_ids))
 
 
 def _overtaken_at(held: Record, expires_ms: int, now_ms: int) -> int:
