@@ -15,6 +15,7 @@ import msgspec
 
 from dynamo_py.causality.data_types import PATH_SEPARATOR, TypeState
 from dynamo_py.causality.field_changes import Digests, digests_of
+from dynamo_py.client.values.exact_numbers import keep_digits
 from dynamo_py.client.values.markers import DELETE, UNCHANGED
 from dynamo_py.client.values.nesting import JSON_DEPTH_MAX, is_deeper
 from dynamo_py.client.values.origins import Origins
@@ -47,8 +48,8 @@ class Codec(msgspec.Struct, frozen=True):
     encode: Callable[[Any], bytes]
     decode: Callable[[bytes], Any]
     keep_unknown: KeepUnknown | None = None
-    """Adds the fields and the mark that ``decode`` ignores in the values that an update replaces to
-    the update's encoded result. None if ``decode`` ignores nothing."""
+    """Adds the fields, digits and mark that ``decode`` ignores in the values that an update
+    replaces to the update's encoded result. None if ``decode`` ignores nothing."""
     model: object = None
     """The type of the values, if this is the codec of a typed bucket."""
     are_same: Callable[[Any, Any], bool] = operator.eq
@@ -185,6 +186,10 @@ def _from_json(data: bytes) -> Any:
         raise _not_written_by("JSON", str(error)) from None
 
 
+def _keep_digits_and_mark(data: bytes, replaced: Sequence[bytes]) -> bytes:
+    return keep_mark(keep_digits(data, replaced), replaced)
+
+
 def _to_cbor(value: Any) -> bytes:
     _check_depth(value, CBOR_DEPTH_MAX)
     try:
@@ -230,7 +235,7 @@ def _from_cbor(data: bytes) -> Any:
 RAW = Codec("raw", _only_bytes, lambda data: data)
 _CODECS = {
     "raw": RAW,
-    "json": Codec("json", _to_json, _from_json, keep_mark),
+    "json": Codec("json", _to_json, _from_json, _keep_digits_and_mark),
     "cbor": Codec("cbor", _to_cbor, _from_cbor),
 }
 

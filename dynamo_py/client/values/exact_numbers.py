@@ -1,8 +1,8 @@
-"""Reads JSON numbers without rounding them.
+"""Reads and updates JSON without rounding its numbers.
 
-pydantic converts a JSON number to a float before it creates a `Decimal`. If another program has
-stored a number with more than 15 digits, a read would round it, and an update would store the
-rounded value.
+The JSON codec reads a number as a float, and so does pydantic before it creates a `Decimal`. If
+another program has stored a number with more than 15 digits, a read would round it, and an update
+would store the rounded value.
 
 In a document from `parse_exactly`, each number with a fraction or an exponent is a `msgspec.Raw`
 that holds its stored text.
@@ -11,16 +11,22 @@ that holds its stored text.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+import re
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
+from itertools import compress
+from operator import ne
 from typing import Any
 
 import msgspec
 
-_DIGITS_TO_ZERO = bytes.maketrans(b".123456789", b"0" * 10)
+_DIGITS_TO_ZERO = bytes.maketrans(b".123456789E", b"0" * 10 + b"e")
 _LONG_NUMBER = b"0" * 16
 """The shortest number that a float may round, after `_DIGITS_TO_ZERO` has been applied."""
+_LONG_EXPONENT = re.compile(rb"0e[-+]?000+(?:[\s,\]}]|$)")
+"""Likewise matches a number that may be outside the range of floats, such as ``1e-400``."""
 
 
 def _has_long_number(data: bytes) -> bool:
@@ -33,6 +39,7 @@ def _raw(text: str) -> msgspec.Raw:
 
 
 _parse_standard = msgspec.json.Decoder(float_hook=_raw).decode
+_fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def parse_exactly(data: bytes) -> Any:
@@ -101,11 +108,13 @@ def _count_floats(document: Any) -> int:
 
 
 def _leaves(document: Any) -> Iterator[Any]:
-    if isinstance(document, dict | list):
-        for each in document.values() if isinstance(document, dict) else document:
-            yield from _leaves(each)
-    else:
-        yield document
+    parts = [document]
+    while parts:  # A recursive function would fail before `JSON_DEPTH_MAX`.
+        part = parts.pop()
+        if isinstance(part, dict | list):
+            parts += part.values() if isinstance(part, dict) else part
+        else:
+            yield part
 
 
 def _rounded(leaf: object) -> Decimal | None:
@@ -150,10 +159,10 @@ class _LongFloat(float):
     """A float whose `str` has all stored digits. pydantic 1 creates a `Decimal` from that text."""
 
     def __init__(self, text: str) -> None:
-        self._text = text
+        self.text = text
 
     def __str__(self) -> str:
-        return self._text
+        return self.text
 
 
 def load_pydantic_1(model: Any, data: bytes) -> Any:
@@ -165,3 +174,98 @@ def load_pydantic_1(model: Any, data: bytes) -> Any:
 
 def _float_with_text(text: str) -> float:
     return _LongFloat(text) if _rounded(_raw(text)) else float(text)
+
+
+def keep_digits(data: bytes, replaced: Sequence[bytes]) -> bytes:
+    """Return the JSON ``data`` with the stored text of each number whose float is unchanged.
+
+    ``replaced`` has the stored values from which ``data`` was derived, oldest first. The newest
+    text wins. A number that has moved keeps its text, unless several texts give the same float.
+    """
+    try:
+        if not any(_loses_digits(each, data) for each in replaced):
+            return data
+        *stored, new = (
+            json.loads(each, parse_float=_LongFloat, parse_constant=_LongFloat)
+            for each in (*replaced, data)
+        )
+        pairs = [pair for old in stored for pair in _unchanged_numbers(old, new)]
+    except ValueError, InvalidOperation, RecursionError:  # A write may replace any bytes.
+        return data
+    for before, after in pairs:
+        after.text = before.text
+    paired = {id(each) for pair in pairs for each in pair}
+    departed: defaultdict[str, set[str]] = defaultdict(set)
+    for number in _leaves(stored):
+        if isinstance(number, _LongFloat) and id(number) not in paired:
+            departed[repr(number)].add(number.text)
+    for number in _leaves(new):
+        if id(number) not in paired and isinstance(number, _LongFloat):
+            texts = departed[repr(number)]
+            if len(texts) == 1:
+                [number.text] = texts
+    return msgspec.json.encode(new, enc_hook=lambda number: _raw(number.text))
+
+
+def _loses_digits(old: bytes, new: bytes) -> bool:
+    """Return whether the JSON ``new`` may have rounded a number of ``old``."""
+    zeros = old.translate(_DIGITS_TO_ZERO)
+    if _LONG_NUMBER not in zeros and not _LONG_EXPONENT.search(zeros):
+        return False
+    # A field whose text is unchanged has lost nothing, so skip it if both values are objects.
+    with suppress(msgspec.DecodeError):
+        written = _fields_of(new)
+        changed = [text for name, text in _fields_of(old).items() if text != written.get(name)]
+        old = msgspec.json.encode(changed)
+    return _is_rounded_by_floats(old)
+
+
+def _is_rounded_by_floats(data: bytes) -> bool:
+    """Return whether the JSON ``data`` has a number that a float changes."""
+    texts: list[str] = []
+    try:
+        msgspec.json.Decoder(float_hook=texts.append).decode(data)
+    except msgspec.DecodeError:  # It may have NaN.
+        json.loads(data, parse_float=texts.append)
+    # Python's own floats are long too. msgspec prints them several times as fast as `repr`, and
+    # with the same digits. Only its exponents are shorter.
+    listed = ",".join(texts).replace("e+", "e").replace("e-0", "e-")
+    try:
+        printed = msgspec.json.encode(msgspec.json.decode(f"[{listed}]")).decode()[1:-1]
+    except msgspec.DecodeError:  # A number is too large for a float.
+        return True
+    if printed == listed:
+        return False
+    differing = compress(texts, map(ne, listed.split(","), printed.split(",")))
+    return any(Decimal(repr(float(text))) != Decimal(text) for text in differing)
+
+
+def _unchanged_numbers(old: Any, new: Any) -> Iterator[tuple[_LongFloat, _LongFloat]]:
+    """Yield the numbers that have the same place and the same float in two documents."""
+    pairs = [(old, new)]
+    for before, after in pairs:  # The list grows during the loop.
+        if type(before) is type(after) is dict:
+            pairs += [(each, after[name]) for name, each in before.items() if name in after]
+        elif type(before) is type(after) is list:
+            pairs += _paired_elements(before, after)
+        elif type(before) is type(after) is _LongFloat and repr(before) == repr(after):
+            yield before, after
+
+
+def _paired_elements(old: list[Any], new: list[Any]) -> Iterator[tuple[Any, Any]]:
+    """Match the elements of two lists by content, because positions shift.
+
+    The remaining elements count as edited, and are matched in order, if their counts are equal.
+    """
+    equal: defaultdict[str, deque[int]] = defaultdict(deque)
+    for index, each in enumerate(old):
+        equal[repr(each)].append(index)
+    edited = []
+    for each in new:
+        if indexes := equal[repr(each)]:
+            yield old[indexes.popleft()], each
+        else:
+            edited.append(each)
+    remaining = sorted(index for indexes in equal.values() for index in indexes)
+    if len(remaining) == len(edited):
+        yield from zip((old[index] for index in remaining), edited, strict=True)
