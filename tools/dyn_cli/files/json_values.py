@@ -78,7 +78,7 @@ def members_of(text: bytes | Raw) -> dict[str, Raw]:
         raise InvalidRequest(
             f"it is no object of JSON: {_describe_error(document, error)}"
         ) from None
-    if isinstance(document, bytes) and is_deeper(document, JSON_DEPTH_MAX):
+    if is_deeper(document, JSON_DEPTH_MAX):
         raise InvalidRequest(TOO_DEEP)
     # Detect repeated names cheaply. Outside the values, each name accounts for two quotes. Any
     # further quote is either escaped or part of a repeated member.

@@ -426,6 +426,16 @@ def test_a_huge_row_is_skipped_without_being_kept(shape, huge, monkeypatch):
     assert peak_bytes < 3_000_000
 
 
+@pytest.mark.parametrize("padding", [0, 600_000])
+def test_a_row_of_any_size_is_rejected_if_it_is_too_deep(padding, imported):
+    rows = [
+        f'{{"id":{depth},"a":"{"[" * padding}","b":{"[" * (depth - 1)}{"]" * (depth - 1)}}}\n'
+        for depth in (2, 1000, 1001)
+    ]
+    stored, reasons = imported("".join(rows), name="rows.jsonl", key="id")
+    assert (list(stored), reasons) == (["2", "1000"], [json_values.TOO_DEEP])
+
+
 def test_a_large_row_is_held_once():
     document = ('{"id":1,"a":{"b":"😀' + "x" * 8_000_000 + '"}}').encode()
     tracemalloc.start()
