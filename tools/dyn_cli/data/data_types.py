@@ -104,11 +104,13 @@ def _member(argument: str) -> Member:
 
 def bytes_of(value: Any) -> bytes:
     """Format a value for `get`. A set has one member per line, and a map is printed as JSON."""
+    from dynamo_py.server.http.riak.standard_json import standard_json
+
     if isinstance(value, bytes):
         return value
     if isinstance(value, frozenset):
         return "\n".join(sorted(map(_text_of, value))).encode()
-    return json.dumps(document_of(value), ensure_ascii=False).encode()
+    return standard_json(json.dumps(document_of(value), ensure_ascii=False).encode())
 
 
 def document_of(value: Any) -> Any:

@@ -1,6 +1,7 @@
 """Prints results to stdout, as JSON or text, and diagnostics to stderr.
 
 In JSON, bytes are written as a string if they are valid UTF-8, and as ``{"base64": …}`` otherwise.
+NaN and infinity are written as strings, as in the responses of the HTTP server.
 """
 
 from __future__ import annotations
@@ -66,8 +67,10 @@ def print_answer(answer: Answer, is_json: bool) -> ExitStatus:
 def print_json(document: object) -> None:
     """Print one JSON document on a line of its own."""
     from dynamo_py.runtime.observability.printable import printable_json
+    from dynamo_py.server.http.riak.standard_json import standard_json
 
-    print_bytes(f"{printable_json(json.dumps(document, ensure_ascii=False))}\n".encode())
+    text = printable_json(json.dumps(document, ensure_ascii=False))
+    print_bytes(standard_json(f"{text}\n".encode()))
 
 
 def print_text(text: str) -> None:

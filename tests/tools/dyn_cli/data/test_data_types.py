@@ -36,6 +36,18 @@ def test_a_map_is_shown_as_json(node, capsys):
     assert json.loads(capsys.readouterr().out) == expected
 
 
+@pytest.mark.parametrize("line", ["get m", "get m --json", "scan --values --json"])
+def test_nan_and_infinity_are_shown_as_strings(line, node, capsys):
+    with node.store.bucket("default").map("m").change() as fields:
+        fields.register("mean").assign(float("nan"))
+        fields.register("lowest").assign(float("-inf"))
+        fields.register("note").assign('a "NaN"')
+    assert run(line.split()) == 0
+    document = json.loads(capsys.readouterr().out, parse_constant=pytest.fail)
+    expected = {"mean": "NaN", "lowest": "-Infinity", "note": 'a "NaN"'}
+    assert document.get("values", [document]) == [expected]
+
+
 def test_another_type_is_refused_with_the_reason(capsys):
     assert run(["incr", "hits"]) == 0
     assert run(["sadd", "hits", "x"]) == 5
