@@ -11,7 +11,7 @@ from dyn_cli.cluster.jobs import job_lines
 from dyn_cli.cluster.waiting import CONDITIONS, CONVERGED, REGIONS, noting_unknown, wait_for
 from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import CommandGroup, LazyCommands, answer_for_this_store
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.options import FormerlySingle, Settings
 from dyn_cli.framework.output import Answer, TextTable, known, size
 
 if TYPE_CHECKING:
@@ -227,6 +227,7 @@ def _conditions(
 @click.option(
     "--for",
     "conditions",
+    cls=FormerlySingle,
     required=True,
     multiple=True,
     callback=_conditions,

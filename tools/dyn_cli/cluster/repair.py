@@ -21,7 +21,7 @@ from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command
 from dyn_cli.framework.connection import with_store_in_trio
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, message_of
-from dyn_cli.framework.options import Number, Settings
+from dyn_cli.framework.options import FormerlySingle, Number, Settings
 from dyn_cli.framework.output import Answer, counted
 from dyn_cli.framework.rules import CONTENT
 
@@ -42,6 +42,7 @@ CHECK_S = 10.0
 @click.option(
     "--partition",
     "partitions",
+    cls=FormerlySingle,
     type=Number(min=0),
     multiple=True,
     help="Wait for this partition only. May be repeated.",

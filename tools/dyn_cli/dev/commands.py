@@ -15,7 +15,7 @@ from dyn_cli.dev import BASE_PORT, DIRECTORY, NODES, PARTITIONS, REPLICAS
 from dyn_cli.framework.checks import is_given, is_given_empty
 from dyn_cli.framework.command import CommandGroup, usage_error
 from dyn_cli.framework.failures import ExitStatus, Refused
-from dyn_cli.framework.options import Number, Settings, Type, UserPath
+from dyn_cli.framework.options import FormerlySingle, Number, Settings, Type, UserPath
 from dyn_cli.framework.output import (
     Answer,
     TextTable,
@@ -93,6 +93,7 @@ _dev_command = partial(dev_commands.command, acts_on="the dev cluster in --dir")
 @click.option("--nodes", type=Number(1, NODES_MAX), help=f"Number of nodes.  [default: {NODES}]")
 @click.option(
     "--regions",
+    cls=FormerlySingle,
     metavar="NAMES",
     multiple=True,
     callback=_region_names,

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, chosen_prefixes, lag_fields, note_lag
+from dyn_cli.framework.bulk_options import DEGRADED, WAIT_S, lag_fields, note_lag
 from dyn_cli.framework.checks import without_effect
 from dyn_cli.framework.command import command, usage_error
 from dyn_cli.framework.connection import with_store
 from dyn_cli.framework.estimates import ProgressEstimate
 from dyn_cli.framework.failures import AnswerIsNo, ExitStatus, Refused
 from dyn_cli.framework.key_options import bucket_option, checked_bucket_if_any
-from dyn_cli.framework.options import Settings, UserPath
+from dyn_cli.framework.options import FormerlySingle, Settings, UserPath
 from dyn_cli.framework.output import Answer, counted, note
 from dyn_cli.framework.rules import LITERAL, strict
 from dyn_cli.framework.terminal import progress_line
@@ -95,6 +95,7 @@ def _check_is_file(path: Path) -> None:
 @click.option(
     "--prefix",
     "prefixes",
+    cls=FormerlySingle,
     multiple=True,
     help="Export only keys with this prefix. May be repeated.",
 )
@@ -130,6 +131,7 @@ def export(
     """
     from dyn_cli.files.exporting import Exporter
     from dyn_cli.files.plans import format_of
+    from dynamo_py.backup.format import without_overlaps
 
     _check_is_file(file)
     if file.exists() and not force:
@@ -143,7 +145,7 @@ def export(
             file,
             chosen,
             bucket,
-            *map(os.fsencode, chosen_prefixes(prefixes) or [""]),
+            *map(os.fsencode, without_overlaps(prefixes) or [""]),
             wait_s=settings.timeout_s or WAIT_S,
             is_snapshot=snapshot,
             on_progress=lambda done: show(

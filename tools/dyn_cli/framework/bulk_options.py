@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -14,6 +14,7 @@ import click
 from dyn_cli.framework.command import for_this_store
 from dyn_cli.framework.failures import die_of
 from dyn_cli.framework.key_options import checked_bucket
+from dyn_cli.framework.options import FormerlySingle
 from dyn_cli.framework.output import counted, note, span
 from dyn_cli.framework.terminal import progress_line
 
@@ -61,20 +62,15 @@ prefix_option = click.option(
 def _checked_prefixes(
     context: click.Context, option: click.Parameter, values: tuple[str, ...]
 ) -> tuple[str, ...]:
-    return chosen_prefixes([_checked_prefix(context, option, value) for value in values])
-
-
-def chosen_prefixes(values: Sequence[str]) -> tuple[str, ...]:
-    """Return the prefixes that the values of a repeated ``--prefix`` select, without overlaps."""
     from dynamo_py.backup.format import without_overlaps
 
-    # Until release 0.5, only the last value counted, so an empty value before it had no effect.
-    return without_overlaps([*filter(None, values[:-1]), *values[-1:]])
+    return without_overlaps(_checked_prefix(context, option, value) for value in values)
 
 
 prefixes_option = click.option(
     "--prefix",
     "prefixes",
+    cls=FormerlySingle,
     multiple=True,
     callback=_checked_prefixes,
     help="Include only keys with this prefix. May be repeated.",

@@ -14,7 +14,7 @@ from itertools import islice
 
 import click
 
-from dyn_cli.framework.options import PathText
+from dyn_cli.framework.options import FormerlySingle, PathText
 from dyn_cli.framework.output import note
 from dyn_cli.framework.rules import OPTIONAL, Rule
 
@@ -49,10 +49,11 @@ def check_words(ctx: click.Context, words: Sequence[str], rules: Mapping[str, Ru
     last_values = dict(options)
     for option, values in options:
         name = option.opts[0]
-        # An empty value is ignored if another follows, even if the option may be repeated.
-        is_ignored = rules[name].warning_if_empty and values != last_values[option]
+        is_ignored = _is_overridden(option, values, last_values[option])
         for value in values:
             _check_not_empty(ctx, name, value, OPTIONAL if is_ignored else rules[name])
+        if is_ignored and not any(values):
+            continue  # It names nothing, so it cannot conflict with the later value.
         meant = tuple(_canonical(option, value) for value in values)
         if not option.multiple and given.get(name, meant) != meant:
             _report_repetition(ctx, name, rules[name])
@@ -151,6 +152,13 @@ def _report_option_as_value(
     if _resembles_option(value, known) or option.nargs > 1:
         raise click.UsageError(f"{name} has no value before {following}{advice}", ctx)
     note(f"{following} is taken as the value of {name}{advice}")
+
+
+def _is_overridden(option: click.Option, values: tuple[str, ...], last: tuple[str, ...]) -> bool:
+    """Return whether the ``last`` values of an option take the place of earlier ``values``."""
+    if isinstance(option, FormerlySingle):
+        return values == ("",) and values != last
+    return not option.multiple and values != last
 
 
 def _canonical(option: click.Option, value: str) -> str:

@@ -78,6 +78,19 @@ class PathText(click.types.StringParamType):
         return click.Path().shell_complete(ctx, param, incomplete)
 
 
+class FormerlySingle(click.Option):
+    """A repeatable option of which release 0.5 used only the last value.
+
+    A later value therefore still overrides an empty one.
+    """
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:
+        """Drop the empty values before the last one, and convert the others."""
+        if isinstance(value, list):
+            value = [*filter(None, value[:-1]), *value[-1:]]
+        return super().type_cast_value(ctx, value)
+
+
 class Number(click.IntRange):
     """An integer within a range."""
 

@@ -13,9 +13,11 @@
 Scripts depend on released command lines. A rule may reject such a line only if the line deleted
 data or access that the user had not named, or gave a wrong result. `strict` adds these rejections.
 
-An option with ``multiple=True`` uses all its values, whatever its rule is. `RULES` goes by name,
-because an option means the same in most commands. A command declares its exceptions with
-``rules=``. `dyn_cli.framework.checks` enforces the rules.
+Two cases do not depend on the rule. An empty value that a later one overrides gets only a warning,
+and an option with ``multiple=True`` uses all its values.
+
+`RULES` goes by name, because an option means the same in most commands. A command declares its
+exceptions with ``rules=``. `dyn_cli.framework.checks` enforces the rules.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ import click
 from dyn_cli.framework.command import CommandGroup, command, settings_of, usage_error
 from dyn_cli.framework.connection import ask
 from dyn_cli.framework.failures import Refused
-from dyn_cli.framework.options import Settings
+from dyn_cli.framework.options import FormerlySingle, Settings
 from dyn_cli.framework.output import PROGRAM, Answer, TextTable, is_terminal, note, typed
 from dyn_cli.framework.rules import LITERAL, strict
 
@@ -102,6 +102,7 @@ def add_user(settings: Settings, user: str, has_token: bool, no_password: bool) 
 @click.option(
     "--token",
     "tokens",
+    cls=FormerlySingle,
     multiple=True,
     metavar="ID",
     help="Remove only this access token. `user list` shows the ids. May be repeated.",

@@ -14,6 +14,7 @@ import click
 import pytest
 
 from dyn_cli.framework.command import Command, CommandGroup
+from dyn_cli.framework.options import FormerlySingle
 from dyn_cli.framework.rules import RULES
 from dyn_cli.main import TASKS, cli, run
 from dynamo_py.client.admin import Admin
@@ -141,6 +142,20 @@ def test_an_empty_value_is_reported_unless_it_is_content(verdict):
     assert (accepted, warned) == (MAY_BE_EMPTY, WARN_IF_EMPTY)
 
 
+def test_an_empty_value_that_a_later_one_overrides_only_warns(verdict):
+    for path, command in COMMANDS.items():
+        for option in with_values(command):
+            name, empty = option.opts[0], written(option, "")
+            said = verdict(command, [*empty, *written(option, "1")])
+            if option.multiple and not isinstance(option, FormerlySingle):
+                assert said == verdict(command, empty), (path, name)
+            else:
+                assert said.startswith(f"dyn-cli: {name} is empty, so it has no"), (path, name)
+            if verdict(command, empty).startswith("rejected"):
+                said = verdict(command, [*empty, *written(option, "1"), *empty])
+                assert said.startswith("rejected"), (path, name)
+
+
 def test_a_blank_value_is_rejected_unless_it_is_literal(verdict):
     for path, command in COMMANDS.items():
         for option in with_values(command):
@@ -182,6 +197,15 @@ def test_an_unknown_option_is_never_taken_as_the_end_of_a_range():
         ("lock a job --timeout 3", {"program": ("job",)}, "does not receive --timeout"),
         ("node run --data a --data b", {"data_dir": "b"}, "only the last one"),
         ("node run --name a --name b", {"name": "b"}, "only the last one"),
+        ("node run --data '' --data e", {"data_dir": "e"}, "it has no effect"),
+        ("node run --name '' --name n", {"name": "n"}, "it has no effect"),
+        ("node run --name ' ' --name n", {"name": "n"}, "only the last one"),
+        ("backup d --prefix '' --prefix a", {"prefix": "a"}, "it has no effect"),
+        ("export f --prefix '' --prefix a", {"prefixes": ("a",)}, "it has no effect"),
+        ("cluster wait --for '' --for hints", {"conditions": ("hints",)}, "it has no effect"),
+        ("dev up --regions '' --regions eu,us", {"regions": ("eu", "us")}, "it has no effect"),
+        ("repair --partition '' --partition 2", {"partitions": (2,)}, "it has no effect"),
+        ("security user remove u --token '' --token ab", {"tokens": ("ab",)}, "it has no effect"),
         ("dev status --dir ''", {"directory": Path()}, "--dir is empty"),
         ("bucket set b index=", {"properties": {"index": None}}, "removes the indexes"),
         ("bucket set b ttl=1 ttl=2", {"properties": {"ttl": 2}}, "only the last one"),
@@ -217,7 +241,7 @@ def test_an_option_without_a_rule_gets_the_strictest_one(verdict):
 )
 def test_a_valid_line_keeps_all_its_values(line, values):
     words = shlex.split(line)
-    length = 1 if f"dyn-cli {words[0]}" in COMMANDS else 2
+    length = next(n for n in (1, 2, 3) if " ".join(["dyn-cli", *words[:n]]) in COMMANDS)
     command = COMMANDS[" ".join(["dyn-cli", *words[:length]])]
     assert command.make_context("command", words[length:]).params.items() >= values.items()
 
