@@ -84,6 +84,14 @@ def test_an_update_and_a_transaction_keep_the_digits_of_other_fields():
         assert raw.get("k").one() == expanded('{"n":2,"a":A}')
 
 
+def test_an_update_by_field_keeps_the_digits_inside_a_changed_field():
+    with open_store("memory:") as store:
+        raw, bucket = store.bucket("b"), store.bucket("b", codec="json", resolver="fields")
+        raw.overwrite("k", expanded('{"list":[A]}'))
+        bucket.update("k", lambda value: {"list": [*value["list"], 2]})
+        assert expanded("[A,2]") in raw.get("k").one()
+
+
 def test_cbor_keeps_all_digits_of_a_decimal_fraction():
     codec, stored = codec_named("cbor"), cbor2.dumps(Decimal("1." + "123456789" * 5))
     assert codec.encode(codec.decode(stored)) == stored

@@ -60,6 +60,7 @@ from dynamo_py.client.values.defaults import (
     origins_of,
     records_passed_fields,
 )
+from dynamo_py.client.values.exact_numbers import keep_digits
 from dynamo_py.errors import ConditionFailed, UnreadableValue
 from dynamo_py.runtime.observability.log import get_logger
 
@@ -383,6 +384,8 @@ def prepared_update(
     codec: Codec, before: Baseline, stored: StoredVersion | None, value: Any, data: bytes
 ) -> Prepared:
     """Prepare the write of an update that has read ``stored``, whose baseline is ``before``."""
+    if stored and codec.model is None and codec.name == "json":
+        data = keep_digits(data, [stored.data])  # A changed field may contain unchanged numbers.
     edit = edit_of(codec, before, value, data)
     if edit and stored and (edit.needs_stored or edit.has_defaults or mark_of(stored.data)):
         return edit.applied_to(stored, is_update=True)
