@@ -40,6 +40,7 @@ from dynamo_py.client.values.shapes import (
     is_from_pydantic,
     is_plain_class,
     is_pydantic_1,
+    lazy_type,
     pydantic_decorators,
     shape_of,
 )
@@ -236,8 +237,8 @@ def _types_in(annotation: Any, seen: set[int]) -> Iterator[Any]:
         seen.add(id(annotation))
         if isinstance(annotation, type):
             inner += annotations_of(annotation).values()
-        elif hasattr(annotation, "__value__"):  # An alias from a `type` statement.
-            inner.append(annotation.__value__)
+        elif (value := lazy_type(annotation, "__value__")) is not ...:  # A `type` statement.
+            inner.append(value)
     for each in inner:
         yield from _types_in(each, seen)
 

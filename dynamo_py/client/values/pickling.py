@@ -31,6 +31,7 @@ from dynamo_py.client.values.shapes import (
     fields_of_class,
     is_pydantic_1,
     is_typed_dict,
+    lazy_type,
     shape_of,
 )
 
@@ -94,7 +95,9 @@ def _classes_in(model: object) -> list[Any]:
 
 def _resolve_annotations(kind: Any) -> None:
     """Replace the strings and forward references of a class by their types, if all resolve."""
-    own, resolved = inspect.get_annotations(kind), annotations_of(kind)
+    resolved = annotations_of(kind)
+    # Reading an annotation that does not resolve would raise `NameError`.
+    own = inspect.get_annotations(kind) if resolved else {}
     if not own.keys() <= resolved.keys():
         return
     if any(own[name] != resolved[name] for name in own):
@@ -129,7 +132,8 @@ def model_recipe(build: Callable[[Any], Any], model: object) -> tuple[object, ..
             if _is_script_struct(value):
                 return _struct_recipe(value)
             if _is_script_alias(value):
-                return _new_alias, (value.__name__, value.__value__, value.__type_params__)
+                aliased = lazy_type(value, "__value__")
+                return _new_alias, (value.__name__, aliased, value.__type_params__)
             return super().reducer_override(value)
 
     by_value = io.BytesIO()
@@ -158,9 +162,10 @@ def _is_script_alias(value: object) -> TypeGuard[TypeAliasType]:
 
 def _contains_itself(alias: Any) -> bool:
     """Return whether an alias refers to itself without a class, so `_new_alias` cannot copy it."""
-    found = [alias.__value__]
+    found = [lazy_type(alias, "__value__")]
     for each in found:  # The list grows during the loop.
-        inner = [each.__value__] if isinstance(each, TypeAliasType) else get_args(each)
+        is_alias = isinstance(each, TypeAliasType)
+        inner = [lazy_type(each, "__value__")] if is_alias else get_args(each)
         found += [part for part in (*inner, get_origin(each)) if part not in found]
     return alias in found
 

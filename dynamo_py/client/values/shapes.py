@@ -7,6 +7,7 @@ that needs a model's names or types reads them from a `TypeShape`, and knows non
 from __future__ import annotations
 
 import dataclasses
+from annotationlib import Format, get_annotations
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -160,10 +161,10 @@ def _shape(annotation: Any, named: list[tuple[object, TypeShape]]) -> TypeShape:
         shape.options = [_shape(origin.__supertype__, named)]
     elif known := [each for other, each in named if other == annotation]:
         return known[0]
-    elif not isinstance(origin, type) and hasattr(origin, "__value__"):  # A `type` statement.
-        named.append((annotation, shape))
+    elif not isinstance(origin, type) and (value := lazy_type(origin, "__value__")) is not ...:
+        named.append((annotation, shape))  # This is the alias of a `type` statement.
         shape.alias = origin
-        shape.options = [_shape(_bound(origin.__value__, _variables(annotation)), named)]
+        shape.options = [_shape(_bound(value, _variables(annotation)), named)]
     # `None` stands for its own type. Anything else that is not a class allows any value.
     elif origin is Any or not isinstance(origin, type):
         shape.kind = NoneType if origin is None else object
@@ -203,7 +204,7 @@ def _variables(annotation: Any) -> dict[object, Any]:
 def _bound(annotation: Any, variables: dict[object, Any]) -> Any:
     """Replace the type variables in ``annotation`` with their values."""
     if isinstance(annotation, TypeVar):
-        return variables.get(annotation, annotation.__bound__ or Any)
+        return variables.get(annotation, lazy_type(annotation, "__bound__") or Any)
     if not variables or not get_origin(annotation):
         return annotation
     # Subscripting fills in the variables: ``list[T][int]`` is ``list[int]``.
@@ -257,6 +258,17 @@ def annotations_of(owner: object) -> dict[str, Any]:
         return {}
 
 
+def lazy_type(owner: object, attribute: str) -> Any:
+    """Return an alias's value or a type variable's bound, or ``...`` if there is no ``attribute``.
+
+    Python evaluates both on access. If that needs an undefined name, the result is `Any`.
+    """
+    try:
+        return getattr(owner, attribute, ...)
+    except NameError:
+        return Any
+
+
 @lru_cache(CLASSES_CACHED_MAX)
 def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
     """Return the fields of a class, or None if no library stores the class field by field."""
@@ -280,7 +292,7 @@ def fields_of_class(kind: Any) -> tuple[Field, ...] | None:
     elif hasattr(kind, "__attrs_attrs__"):
         defaults = {each.name: None for each in kind.__attrs_attrs__}
     elif is_typed_dict(kind):
-        defaults = dict.fromkeys(kind.__annotations__)
+        defaults = dict.fromkeys(get_annotations(kind, format=Format.FORWARDREF))
     elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
         defaults = dict.fromkeys(kind._fields)
     else:

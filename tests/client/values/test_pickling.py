@@ -132,6 +132,34 @@ for codec, wanted in zip(codecs, expected):
     assert outcomes(codec) == wanted, (outcomes(codec), wanted)
 sys.stdout.buffer.write(cloudpickle.dumps((outcomes, codecs, expected)))
 """
+LAZY_SCRIPT = """
+import dataclasses, typing, pydantic
+from dynamo_py.client.values.models import model_codec
+
+type Lazy = Undefined
+
+class Mixin:
+    log: typing.ClassVar[Undefined]
+
+class WithMixin(Mixin, pydantic.BaseModel):
+    n: int
+
+@dataclasses.dataclass
+class WithAlias:
+    log: typing.ClassVar[Lazy]
+    n: int
+
+@dataclasses.dataclass
+class WithBound[T: Undefined]:
+    n: T
+
+for codec in map(model_codec, (WithMixin, WithAlias, WithBound[int])):
+    assert codec.encode(codec.decode(b'{"n":1}')) == b'{"n":1}'
+"""
+
+
+def test_a_model_may_use_undefined_names_that_its_library_never_evaluates():
+    subprocess.run([sys.executable, "-c", LAZY_SCRIPT], check=True)
 
 
 @pytest.mark.slow
