@@ -4,7 +4,7 @@ codecs, models, shapes                      start here: codecs, typed buckets an
 converters, pydantic_models                 choose and use pydantic or msgspec
 constraints, stored_forms, plain_classes    bridge the differences between the two libraries
 differences, exact_numbers, unknown_fields  keep a typed bucket from losing data
-defaults, origins, replacements, guesses    tell an edit from a default or a new list element
+defaults, origins, replacements, guesses    tell an edit from a default or a new object
 array_structs                               warns if an update shortens a struct's array
 nesting                                     limits the depth of JSON
 pickling                                    sends models to worker processes

@@ -1,4 +1,4 @@
-"""Warns if an update may have given a copy the unknown fields of the wrong element.
+"""Warns if an update may have given a copy the unknown fields of the wrong object.
 
 A copy could come from any object with the same *look*, which is its id and its strings. The object
 may be stored in any list or sibling, or it may be new, and so have no unknown fields. The choice
@@ -69,8 +69,8 @@ class GuessLog:
         if not self._has_logged and (names := guessed()):
             self._has_logged = True
             log.warning(
-                "an update had to guess which stored element a copy comes from, so fields that its"
-                " model does not know may be missing or on the wrong element: edit elements in"
+                "an update had to guess which stored object a new object comes from, so fields that"
+                " its model does not know may be missing or on the wrong object: edit objects in"
                 " place, or give them an id field. This is logged once for each model",
                 model=self._model,
                 fields=",".join(sorted(names)),

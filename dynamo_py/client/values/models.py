@@ -12,14 +12,14 @@ does not declare.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache, partial
 from typing import Any
 
 from dynamo_py.causality.field_changes import Digests, digests_of
-from dynamo_py.client.values.array_structs import is_array_struct, warn_of_longer_arrays
+from dynamo_py.client.values.array_structs import warn_of_longer_arrays
 from dynamo_py.client.values.codecs import Codec, KeepUnknown, refuse_non_value
 from dynamo_py.client.values.converters import Converter, Converters, explain
 from dynamo_py.client.values.differences import (
@@ -29,20 +29,18 @@ from dynamo_py.client.values.differences import (
     opaque_states,
     unordered,
 )
-from dynamo_py.client.values.origins import Move, Origins, leaf_classes
+from dynamo_py.client.values.origins import Origins, leaf_classes
 from dynamo_py.client.values.pickling import model_recipe, prepare_classes
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
 from dynamo_py.client.values.stored_forms import Form, merged_form, warn_if_misread, with_mark
-from dynamo_py.client.values.unknown_fields import with_unknown_fields
+from dynamo_py.client.values.unknown_fields import Moves, with_unknown_fields
 from dynamo_py.errors import InvalidRequest, UnreadableValue
 from dynamo_py.runtime.observability.printable import excerpt
 
 MODELS_CACHED_MAX = 512
 """Maximum number of models whose codecs are cached. Building a codec can take milliseconds, and
 programs call `Store.bucket` for every request."""
-
-_Moves = Callable[[], Iterable[Move]] | None
 
 
 def model_codec(model: object) -> Codec:
@@ -91,12 +89,12 @@ class _Model:
             raise InvalidRequest(f"model: cannot use {self._name}: {reason}") from error
         self._dump, self._load = self._converters.own.dump, self._converters.loader()
         self.mark = self._converters.mark
-        shape = shape_of(model)
+        self._shape = shape = shape_of(model)
         self._aliases = shape.aliases()
         misread = self._converters.misread_form()
         self._misread_mark = misread.value if misread else None
         """The mark of the values whose bytes the model may misread, until it has warned of that."""
-        self._shape_with_arrays = shape if any(map(is_array_struct, shape.all_shapes())) else None
+        self._has_arrays = any(each.is_array_struct for each in shape.all_shapes())
         has_sets = any(each.is_a(AbstractSet) for each in shape.all_shapes())
         self._sort_sets = partial(with_sorted_sets, [shape]) if has_sets else None
         # Whether any dataclass in the model has a default, which `_complete` has to fill in.
@@ -154,9 +152,9 @@ class _Model:
 
     def keep_unknown_of_edit(self, origins: Origins, value: Any) -> KeepUnknown:
         """Return `keep_unknown` for ``value``, an edit of the instance in ``origins``."""
-        return partial(self.keep_unknown, moves=partial(origins.moves, value))
+        return partial(self.keep_unknown, moves=partial(origins.moves, value, self._aliases))
 
-    def keep_unknown(self, data: bytes, replaced: Sequence[bytes], moves: _Moves = None) -> bytes:
+    def keep_unknown(self, data: bytes, replaced: Sequence[bytes], moves: Moves = None) -> bytes:
         """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
         ``data`` is the result of an update, in the model's own form. ``replaced`` has the stored
@@ -191,7 +189,7 @@ class _Model:
         return self._with_unknown_fields(known, [stored], form, None) != known
 
     def _with_unknown_fields(
-        self, data: bytes, replaced: Sequence[bytes], form: Form | None, moves: _Moves
+        self, data: bytes, replaced: Sequence[bytes], form: Form | None, moves: Moves
     ) -> bytes:
         """Add the unknown fields of ``replaced`` to ``data``, which has and keeps ``form``."""
         dump, load = self._converters.converter(form)
@@ -204,12 +202,12 @@ class _Model:
 
         def round_trip(stored: bytes) -> bytes:
             known = with_mark(dump(self._complete(self._load(stored))), form)
-            if self._shape_with_arrays is not None and known != stored:
-                warn_of_longer_arrays(self._shape_with_arrays, [stored])
+            if self._has_arrays and known != stored:
+                warn_of_longer_arrays(self._shape, [stored])
             return known
 
         kept = with_unknown_fields(
-            data, replaced, round_trip, are_read_alike, self._aliases, moves, self._full_name
+            data, replaced, round_trip, are_read_alike, self._shape, moves, self._full_name
         )
         return data if kept is data else with_mark(kept, form)
 

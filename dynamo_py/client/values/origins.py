@@ -1,16 +1,15 @@
-"""Recognizes the list elements that a function has changed in place.
+"""Recognizes the objects that a function has changed in place or moved.
 
-In JSON, a changed element looks the same as a new one. The Python object tells them apart, so an
-update notes where each element was before it calls the function.
-
-A *path* is a sequence of attribute names, dict keys and list indexes.
+In JSON, a changed object looks the same as a new one. Python's identity tells them apart, so an
+update notes where each object was before it calls the function.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
 from typing import Any
@@ -18,29 +17,37 @@ from typing import Any
 import msgspec
 
 from dynamo_py.client.values.differences import field_names, parts_of
-from dynamo_py.client.values.shapes import TypeShape, is_typed_dict
+from dynamo_py.client.values.shapes import (
+    CLASSES_CACHED_MAX,
+    TypeShape,
+    fields_of_class,
+    is_typed_dict,
+    root_field,
+    shape_of,
+)
 
-Path = tuple[Any, ...]
-Move = tuple[Path, Sequence[Path]]
-"""The old path of a list element, and each path that the same object has now."""
+Move = tuple[Any, list[Any]]
+"""The JSON of an object as it was read, and its new JSON in each place that it has now."""
 _Copies = tuple[list[Any], tuple[str, ...] | None, list[Any]]
-"""Objects of one class, the names of its fields, and a copy of each object. The copy is a tuple of
-those fields. Without names, it is a tuple of list elements, or a dict."""
+"""Objects of one class, the names of its fields, and for each field its value in all objects.
+Without names, it has a copy of each object instead: a tuple of list elements, or a dict."""
 
 PLACES_MAX = 16
-"""Maximum number of paths by which one object is followed. Fields that are not stored may form
-cycles."""
+"""Maximum number of places from which one object is followed. A default may be shared by all."""
 _SCALARS: frozenset[type] = frozenset((str, int, float, bool, bytes, type(None)))
 
 
 def leaf_classes(model: TypeShape) -> frozenset[type]:
-    """Return the classes in a model whose instances cannot contain a list of objects."""
+    """Return the classes in a model whose instances cannot contain another object."""
     shapes = model.all_shapes()
     # A type that could not be resolved may contain anything. It looks like `Any`, unlike a
     # `Literal`, whose values are in ``metadata``.
     untyped = {shape for shape in shapes if shape.kind is object and not shape.metadata}
     containers = untyped | {
-        shape for shape in shapes if shape.items and any(each.fields for each in shape.all_shapes())
+        shape
+        for shape in shapes
+        for part in (*shape.items, *(each for _, each in shape.fields))
+        if any(each.fields for each in part.all_shapes())
     }
     leaves: set[type] = set()
     others: set[type] = {list, tuple, dict} if untyped else {list, tuple}
@@ -55,7 +62,7 @@ class Origins:
     """The structure of an instance as it was read.
 
     Every read in a transaction pays for this, although few values have unknown fields. So it only
-    makes shallow copies, of all objects of one class and depth at once, and leaves the paths for
+    makes shallow copies, of all objects of one class and depth at once, and leaves the rest for
     later. It does not look into instances of the ``leaves``, which come from `leaf_classes`.
     """
 
@@ -81,35 +88,30 @@ class Origins:
             self._roots += other._roots
             self._copies += other._copies
 
-    def moves(self, written: Any) -> Iterator[Move]:
-        """Yield the old path of each list element, and its paths in ``written``."""
-        targets = Origins(self._leaves, written)._paths()
-        for number, paths in self._paths().items():
-            yield paths[0], targets.get(number, ())
+    def moves(
+        self, written: Any, aliases: Mapping[str, str], known: Any, new: Any
+    ) -> Iterator[Move]:
+        """Follow each object from ``known``, the JSON as read, to ``new``, that of ``written``."""
+        targets = Origins(self._leaves, written)._places(new, aliases)
+        for number, sources in self._places(known, aliases).items():
+            if len(sources) <= PLACES_MAX:
+                yield from ((source, targets.get(number, [])) for source in sources)
 
-    def _paths(self) -> dict[int, list[Path]]:
-        """Return the paths of each list element that is not a scalar, by its `id`."""
-        contents = {
-            id(owner): content if names is None else dict(zip(names, content, strict=True))
-            for owners, names, copies in self._copies
-            for owner, content in zip(owners, copies, strict=True)
-        }
-        paths: defaultdict[int, list[Path]] = defaultdict(list)
-        visits: Counter[int] = Counter()
-        queue: deque[tuple[Any, Path]] = deque((root, ()) for root in self._roots)
-        while queue:
-            owner, path = queue.popleft()
-            visits[id(owner)] += 1
-            if visits[id(owner)] > PLACES_MAX:
-                continue
-            content: Any = contents.get(id(owner), ())
-            is_list = type(content) is tuple
-            for step, part in enumerate(content) if is_list else content.items():
-                if is_list and type(part) not in _SCALARS:
-                    paths[id(part)].append((*path, step))
-                if id(part) in contents:
-                    queue.append((part, (*path, step)))
-        return paths
+    def _places(self, document: Any, aliases: Mapping[str, str]) -> dict[int, list[Any]]:
+        """Return the parts of the instance's JSON that show each object or list, by its `id`."""
+        contents: dict[int, Any] = {}
+        for owners, names, copies in self._copies:
+            if names is not None:
+                copies = [dict(zip(names, row, strict=True)) for row in zip(*copies, strict=True)]
+            contents.update(zip(map(id, owners), copies, strict=True))
+        places: defaultdict[int, list[Any]] = defaultdict(list)
+        queue = [(root, document) for root in self._roots]
+        for owner, part in queue:  # The list grows during the loop.
+            if isinstance(part, dict | list):
+                places[id(owner)].append(part)
+                if content := contents.get(id(owner)):
+                    queue += _with_json(owner, content, part, aliases)
+        return places
 
 
 def _copied(kind: Any, group: list[Any]) -> tuple[_Copies, Iterable[Any]]:
@@ -118,28 +120,44 @@ def _copied(kind: Any, group: list[Any]) -> tuple[_Copies, Iterable[Any]]:
     if issubclass(kind, list | tuple | deque):
         copies = list(map(tuple, group))
         return (group, None, copies), chain.from_iterable(copies)
-    names = field_names(kind)
+    names = _followed_fields(kind)
     if names and group and getattr(group[0], "__pydantic_extra__", None) is None:
         with suppress(AttributeError):  # A field may be unset.
             columns = [list(map(attrgetter(name), group)) for name in names]
-            return (group, names, list(zip(*columns, strict=True))), chain.from_iterable(columns)
+            return (group, names, columns), chain.from_iterable(columns)
     copies = list(map(dict, group if kind is dict else (parts_of(each) or {} for each in group)))
     return (group, None, copies), chain.from_iterable(map(dict.values, copies))
 
 
-def part_at(document: Any, path: Path, aliases: Mapping[str, str]) -> Any:
-    """Return the part of an instance's JSON that has ``path``, or None if that is not certain."""
-    for step in path:
-        if isinstance(document, list) and type(step) is int and step < len(document):
-            document = document[step]
-        elif isinstance(document, dict):
-            name = step if type(step) is str else str(msgspec.to_builtins(step, enc_hook=str))
-            names = [name, *(alias for alias, each in aliases.items() if each == name)]
-            found = [document[each] for each in names if each in document]
-            if len(found) == 1:
-                document = found[0]
-            elif found or name not in ("root", "__root__"):
-                return None
-        elif step not in ("root", "__root__"):  # A root model of pydantic has no JSON of its own.
-            return None
-    return document
+@lru_cache(CLASSES_CACHED_MAX)
+def _followed_fields(kind: Any) -> tuple[str, ...]:
+    """Return the attributes of a class that may hold more than a scalar."""
+    fields = fields_of_class(kind) or ()
+    scalars = {each.attribute for each in fields if shape_of(each.annotation).kind in _SCALARS}
+    return tuple(name for name in field_names(kind) or () if name not in scalars)
+
+
+def _with_json(
+    owner: Any, content: Any, document: Any, aliases: Mapping[str, str]
+) -> Iterable[tuple[Any, Any]]:
+    """Pair each part in the copied ``content`` of ``owner`` with its JSON, or with None."""
+    if type(content) is tuple:
+        return zip(content, document, strict=False) if type(document) is list else ()
+    if root := root_field(type(owner)):  # A root model of pydantic has no JSON of its own.
+        return [(content.get(root), document)]
+    if type(document) is not dict:  # A struct may be stored as an array.
+        return ()
+    parts = [_entry(document, key, aliases) for key in content]
+    # pydantic spells some keys, such as tuples, in its own way. Only their order identifies them.
+    is_whole = isinstance(owner, Mapping) and len(content) == len(document)
+    if is_whole and parts.count(None) > list(document.values()).count(None):
+        parts = list(document.values())
+    return zip(content.values(), parts, strict=True)
+
+
+def _entry(document: dict[str, Any], key: Any, aliases: Mapping[str, str]) -> Any:
+    """Return the JSON of an attribute or of a dict's entry, or None if that is not certain."""
+    name = key if type(key) is str else str(msgspec.to_builtins(key, enc_hook=str))
+    names = [name, *(alias for alias, each in aliases.items() if each == name)]
+    found = [document[each] for each in names if each in document]
+    return found[0] if len(found) == 1 else None

@@ -1,4 +1,4 @@
-"""Judges whether a new object in the place of a list element is an edited copy of the element.
+"""Judges whether a new object in the place of a stored object is an edited copy of it.
 
 `dataclasses.replace` and a constructor can return the same data, so only the content is evidence.
 A copy has two signs: its strings, which usually name it, are unchanged, and so are most of its
@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 ID = "id"
-"""The field whose change always makes an object another element."""
+"""The field whose change always makes an object another one."""
 
 _Texts = frozenset[tuple[str, str]]
 
@@ -36,12 +36,16 @@ def replacements(
         if type(first) is type(second) is list:
             yield index, True  # A list has no fields, and its elements are judged on their own.
         elif type(first) is type(second) is dict and first.get(ID) == second.get(ID):
-            names = first.keys() | second.keys()
-            changed_count = sum(first.get(name) != second.get(name) for name in names)
-            is_minor = changed_count <= max(1, len(names) // 2)
+            is_minor = is_minor_change(first, second)
             has_same_texts = bool(before[index]) and before[index] == after[index]
             if is_minor or has_same_texts or first.get(ID) is not None:
                 yield index, is_minor and has_same_texts and before[index] in unique
+
+
+def is_minor_change(known: dict[str, Any], new: dict[str, Any]) -> bool:
+    """Return whether two objects differ in only one field, or in at most half of their fields."""
+    names = known.keys() | new.keys()
+    return sum(known.get(name) != new.get(name) for name in names) <= max(1, len(names) // 2)
 
 
 def texts_of(element: Any) -> _Texts:

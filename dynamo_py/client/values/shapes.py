@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from annotationlib import Format, get_annotations
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from types import NoneType, UnionType
@@ -106,6 +106,11 @@ class TypeShape:
         """The name of the additional field that identifies the class of a tagged msgspec struct."""
         return getattr(getattr(self.kind, "__struct_config__", None), "tag_field", None)
 
+    @property
+    def is_array_struct(self) -> bool:
+        """Whether this is a msgspec struct that is stored as an array."""
+        return getattr(getattr(self.kind, "__struct_config__", None), "array_like", False)
+
     def holds(self, value: object) -> bool:
         """Return whether ``value`` has this type's class. Its content is not checked."""
         if self.kind is None:
@@ -127,6 +132,31 @@ class TypeShape:
             # A list has one type for all its elements, and a tuple has one for each position.
             shapes = self.items * len(value) if len(self.items) == 1 else self.items
             yield from zip(shapes, value, strict=False)
+
+    def parts_in(self, document: Any) -> Iterator[tuple[TypeShape, Any]]:
+        """Yield each object and array in a value's JSON with each type that it may have."""
+        queue, seen = [(self, document)], set()
+        for shape, part in queue:  # The list grows during the loop.
+            for member in shape.members() if isinstance(part, dict | list) else ():
+                # Without this check, nested unions would take exponential time.
+                if (member, id(part)) not in seen:
+                    seen.add((member, id(part)))
+                    yield member, part
+                    queue += (*member.elements(part), *member._stored_fields(part))
+
+    def _stored_fields(self, document: Any) -> Iterable[tuple[TypeShape, Any]]:
+        if isinstance(document, dict):
+            return [(shape, document.get(field.json_name)) for field, shape in self.fields]
+        return zip((shape for _, shape in self.fields), self.field_values(document), strict=False)
+
+    def field_values(self, document: Any) -> list[Any]:
+        """Return the stored fields of an array struct, or none if ``document`` has another type."""
+        if not (self.is_array_struct and isinstance(document, list)):
+            return []
+        kind: Any = self.kind
+        if (tag := kind.__struct_config__.tag) is None:
+            return document
+        return document[1:] if document[:1] == [tag] else []
 
 
 def shape_of(model: object) -> TypeShape:

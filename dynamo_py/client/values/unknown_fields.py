@@ -5,9 +5,9 @@ every such update would delete the fields that the new code has added.
 
 A field is *unknown* if it disappears when the stored JSON is converted to the model and back.
 
-A list element has no name by which to find it again. `_Matching` lists the ways to recognize it.
-An element that is not recognized loses its unknown fields, with a warning. The update fails only if
-a new object in the element's place may or may not be its edited copy (see `replacements`).
+An update can move, copy and replace objects. `_Matching` lists the ways to recognize them. An
+object that is not recognized loses its unknown fields, with a warning. The update fails only if a
+new object in a list element's place may or may not be its edited copy (see `replacements`).
 `guesses` reports the matches that could be wrong.
 
 Throughout this module, ``old`` is a part of the stored JSON, ``known`` is that part after the
@@ -20,7 +20,7 @@ import operator
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -28,8 +28,9 @@ import msgspec
 from dynamo_py.client.values.differences import unordered
 from dynamo_py.client.values.exact_numbers import parse_exactly
 from dynamo_py.client.values.guesses import Candidate, guess_log, guessed_fields
-from dynamo_py.client.values.origins import Move, part_at
-from dynamo_py.client.values.replacements import ID, replacements
+from dynamo_py.client.values.origins import Move
+from dynamo_py.client.values.replacements import ID, is_minor_change, replacements
+from dynamo_py.client.values.shapes import CLASSES_CACHED_MAX, TypeShape
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.printable import excerpt
@@ -37,6 +38,10 @@ from dynamo_py.runtime.observability.printable import excerpt
 log = get_logger("dynamo_py.client.values.unknown_fields")
 
 _format = msgspec.json.encode
+_aliases = lru_cache(CLASSES_CACHED_MAX)(TypeShape.aliases)
+
+Moves = Callable[[Any, Any], Iterable[Move]] | None
+"""`Origins.moves` for ``known`` and ``new``, if the new value was derived from an instance."""
 
 CHECKS_MAX = 256
 """Maximum number of times that an update checks how the model reads a variant of a stored value."""
@@ -62,10 +67,11 @@ class _Departed(NamedTuple):
 
 
 class _Order:
-    """Relates the list elements of one stored value to the elements that the model reads."""
+    """Relates the elements and keys of one stored value to those that the model reads."""
 
     def __init__(
         self,
+        shape: TypeShape,
         old: bytes,
         known: bytes,
         rewrite: Callable[[bytes], bytes],
@@ -77,7 +83,33 @@ class _Order:
         self._is_read_alike = partial(are_read_alike, known)
         self._old = old
         self._rewrite = rewrite
+        self._shape = shape
         self._checks_left = CHECKS_MAX
+        self._keeps_order: dict[tuple[TypeShape, bool], bool] = {}
+        """The result of `has_same_order` for each type of mapping, with one or several entries."""
+
+    @cached_property
+    def mappings(self) -> dict[int, TypeShape]:
+        """The type of each object in `document` that has entries and not fields, by its `id`."""
+        if not any(each.is_a(Mapping) for each in self._shape.all_shapes()):
+            return {}
+        parts = list(self._shape.parts_in(self.document))
+        with_fields = {id(part) for shape, part in parts if shape.fields}
+        mappings = {id(part): shape for shape, part in parts if shape.is_a(Mapping)}
+        return {number: mappings[number] for number in mappings.keys() - with_fields}
+
+    def has_same_order(self, old: dict[str, Any], known: dict[str, Any]) -> bool:
+        """Return whether each entry of a mapping was read from the stored entry at its position."""
+        if len(old) != len(known):
+            return False
+        kind = self.mappings[id(known)], len(old) > 1
+        if kind not in self._keeps_order:
+            # A validator may sort the entries. If it does, reversing them has no effect.
+            entries = list(zip(known, old.values(), strict=True))
+            read = self._read_with(old, dict(reversed(entries)))
+            is_sorted = len(old) > 1 and _format(read) == _format(self.document)
+            self._keeps_order[kind] = self._matches(self.document, read) and not is_sorted
+        return self._keeps_order[kind]
 
     @cached_property
     def _generated(self) -> set[tuple[int, str]]:
@@ -95,6 +127,16 @@ class _Order:
     def is_stable(self) -> bool:
         """Whether the instance that the model reads has its lists in the order of `document`."""
         return self._is_read_alike(self._old)
+
+    def may_have_unknown(self, old: Any, known: Any) -> bool:
+        """Return False if the model has only added defaults to ``old``, or normalized scalars."""
+        if not isinstance(old, dict | list) or old == known:
+            return False
+        if type(old) is type(known) is dict and old.keys() <= known.keys():
+            return any(map(self.may_have_unknown, old.values(), map(known.get, old)))
+        if type(old) is type(known) is list:
+            return any(map(self.may_have_unknown, old, known)) or not self.is_kept(old, known)
+        return True
 
     def is_ignored(self, old: dict[str, Any], name: str) -> bool:
         """Return whether the model ignores a field of ``old``, which is a part of `stored`.
@@ -117,6 +159,10 @@ class _Order:
         if not self._checks_left:
             return True
         self._checks_left -= 1
+        return self._matches(self.document, self._read_with(old, variant))
+
+    def _read_with(self, old: dict[str, Any], variant: dict[str, Any]) -> Any:
+        """Return `document` as read with ``variant`` in the place of ``old``, or None on errors."""
         original = old.copy()
         old.clear()
         old.update(variant)
@@ -124,9 +170,14 @@ class _Order:
         old.clear()
         old.update(original)
         try:
-            return self._matches(self.document, parse_exactly(self._rewrite(mixed)))
+            return parse_exactly(self._rewrite(mixed))
         except Exception:  # A validator may raise anything.
-            return False
+            return None
+
+    def has_other_id(self, known: dict[str, Any], new: dict[str, Any]) -> bool:
+        """Return whether two objects have different ids, unless each read generates the id."""
+        ids = known.get(ID), new.get(ID)
+        return None not in ids and ids[0] != ids[1] and (id(known), ID) not in self._generated
 
     def group_of(self, element: Any) -> bytes:
         """Return a key that ignores an element's generated fields and the order of its lists."""
@@ -230,17 +281,15 @@ def with_unknown_fields(
     replaced: Sequence[bytes],
     round_trip: Callable[[bytes], bytes],
     are_read_alike: Callable[[bytes, bytes], bool],
-    aliases: Mapping[str, str],
-    moves: Callable[[], Iterable[Move]] | None,
+    shape: TypeShape,
+    moves: Moves,
     model: str,
 ) -> bytes:
     """Return the JSON ``data`` with the unknown fields of the ``replaced`` values added.
 
     ``replaced`` is ordered oldest first, and the newest value of a field wins. ``round_trip``
     converts JSON to the model and back. ``are_read_alike`` tests whether the model reads the same
-    instance from two documents. ``aliases`` has the Python name for each alias in the model.
-    ``moves`` returns the result of `Origins.moves`, if ``data`` was derived from an instance.
-    ``model`` is the model's full name.
+    instance from two documents. ``shape`` is the model's type, and ``model`` is its full name.
 
     Raises `InvalidRequest` if a list element with unknown fields was replaced by an object that may
     or may not be its edited copy. That requires ``moves``.
@@ -254,10 +303,11 @@ def with_unknown_fields(
         new = parse_exactly(data)
         matchings = []
         for old, known in pairs:
-            matching = _Matching(_Order(old, known, rewrite, are_read_alike), aliases)
+            order = _Order(shape, old, known, rewrite, are_read_alike)
+            matching = _Matching(order, _aliases(shape))
             if len(replaced) == 1:
-                matching.match(new, moves() if moves else ())
-            else:  # The paths refer to the resolver's result, and not to a stored value.
+                matching.match(new, moves)
+            else:  # The moves refer to the resolver's result, and not to a stored value.
                 matching.match_sibling(new)
             matchings.append(matching)
     except ValueError:
@@ -327,9 +377,10 @@ def _differing_fields(first: Any, second: Any) -> Iterator[tuple[int, str]]:
 class _Matching:
     """Finds the object in a new document that belongs to each object of one stored value.
 
-    1. An object that has a name, as a field or as an entry of a dict, is matched by that name.
-    2. An element of a list is matched with the same Python object. Failing that, it is matched by
-       content within its list, because positions shift, or with an edited copy in its place.
+    1. An object is matched with the same Python object, wherever that is now.
+    2. Failing that, an object that has a name, as a field or as an entry of a dict, is matched by
+       that name, unless its id differs. An element of a list is matched by content within its list,
+       because positions shift, or with an edited copy in its place.
     3. An object that has left its place is matched by content with the objects that are new in
        theirs, anywhere in the document. A changed object cannot be told from a new object, which
        must not inherit the fields of another.
@@ -347,7 +398,7 @@ class _Matching:
         self.ambiguous: set[str] = set()
         """The names of the unknown fields that may or may not belong to a new element."""
         self._maybe_lost: set[str] = set()
-        """Like `lost`, if each possible copy has other fields, or belongs to another object."""
+        """The names of the unknown fields that are lost or misplaced if a guess is wrong."""
         self._stored: dict[int, tuple[dict[str, Any], dict[str, Any]]] = {}
         """The ``old`` and ``known`` form of each object that was visited, by `id` of ``known``."""
         self._copied: set[int] = set()
@@ -358,13 +409,13 @@ class _Matching:
         """The objects in the new document that were taken for edited copies, and have no id."""
         self._departed: deque[_Departed] = deque()
         self._traced: set[int] = set()
-        """The `id` of the ``known`` form of each element whose Python object was followed."""
+        """The `id` of the ``known`` form of each part whose Python object was followed."""
         self._doubtful: set[int] = set()
         """The `id` of the ``known`` form of each element whose replacement may be its copy."""
         self._inside_doubtful: set[int] = set()
         """The `id` of each object in such an element, whose own replacement is doubtful too."""
         self._successors: dict[int, list[dict[str, Any]]] = {}
-        """The new forms of each element that is the same Python object, by `id` of ``known``."""
+        """The new forms of each object that is the same Python object, by `id` of ``known``."""
         self._claimed: set[int] = set()
         """The `id` of each object in `_successors`."""
         self._paired: set[int] = set()
@@ -374,21 +425,21 @@ class _Matching:
         self._changed: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
         """The ``old``, ``known`` and new form of the changed objects that were matched by name."""
 
-    def match(self, new: Any, moves: Iterable[Move]) -> None:
+    def match(self, new: Any, moves: Moves) -> None:
         """Fill `unknown`, `lost` and `ambiguous` for the result of an update."""
         old, document = self._order.stored, self._order.document
-        if old == document:
+        if not self._order.may_have_unknown(old, document):
             return
-        for source, targets in moves:
-            known = part_at(document, source, self._aliases)
-            if isinstance(known, dict | list):
-                self._traced.add(id(known))
-            for target in targets:
-                successor = part_at(new, target, self._aliases)
-                if type(known) is type(successor) is dict:
-                    self._successors.setdefault(id(known), []).append(successor)
-                    self._claimed.add(id(successor))
-        self._pair(old, document, new, has_moved=False)
+        for known, targets in moves(document, new) if moves else ():
+            self._traced.add(id(known))
+            if successors := [each for each in targets if type(known) is type(each) is dict]:
+                self._successors.setdefault(id(known), []).extend(successors)
+                self._claimed.update(map(id, successors))
+        # The key identifies the whole value, whatever its content, unless an object has moved.
+        if id(document) in self._successors or id(new) in self._claimed:
+            self._pair_named(old, document, new, has_moved=False)
+        else:
+            self._pair(old, document, new, has_moved=False)
         self._report_replacements()
         # The search is needed only if a part that has left its place has unknown fields.
         if any(_names_in(before) - _names_in(read) for before, read in self._departed):
@@ -397,7 +448,7 @@ class _Matching:
     def match_sibling(self, new: Any) -> None:
         """Like `match`, for one of several siblings that a resolver has merged."""
         self._maybe_copied.update(map(id, _objects_in(self._order.document)))
-        self.match(new, ())
+        self.match(new, None)
 
     @staticmethod
     def guessed(matchings: Sequence[_Matching], new: Any, others: Iterable[bytes]) -> set[str]:
@@ -443,6 +494,11 @@ class _Matching:
         if type(old) is type(known) is type(new) is dict:
             self._paired.add(id(new))
             self._stored[id(known)] = old, known
+            # An object that is now in several places keeps its fields in each of them.
+            if any(id(each) not in self._paired for each in self._successors.get(id(known), ())):
+                self._departed.append(_Departed(old, known))
+            has_moved |= self._is_respelled(old, known)
+            old = self._with_known_keys(old, known)
             # The model also reads a field that was stored by name, but writes it under its alias.
             names = {alias: self._aliases.get(alias) for alias in known if alias not in old}
             old = old | {alias: old[name] for alias, name in names.items() if name in old}
@@ -452,7 +508,7 @@ class _Matching:
                 if name not in known:
                     self.unknown.append(_Unknown(new, name, value, has_moved))
                 elif name in new:
-                    self._pair(value, known[name], new[name], has_moved=has_moved)
+                    self._pair_named(value, known[name], new[name], has_moved=has_moved)
                 else:
                     self._departed.append(_Departed(value, known[name]))
             self._arrived += [each for name, each in new.items() if name not in old]
@@ -462,6 +518,40 @@ class _Matching:
         elif isinstance(known, dict | list) or isinstance(new, dict | list):
             self._departed.append(_Departed(old, known))
             self._arrived.append(new)
+
+    def _pair_named(self, old: Any, known: Any, new: Any, *, has_moved: bool) -> None:
+        """Like `_pair`, for the part that now has the name of ``known``, and may be another one."""
+        successors = self._successors.get(id(known), ())
+        if not type(known) is type(new) is dict or any(each is new for each in successors):
+            self._pair(old, known, new, has_moved=has_moved)
+            return
+        is_changed = known != new and id(known) not in self._order.mappings
+        is_minor = is_minor_change(known, new)
+        # If the stored object has moved away, its place is no evidence of a copy.
+        is_other = self._order.has_other_id(known, new) or (successors and not is_minor)
+        if id(new) in self._claimed or (is_changed and is_other):
+            self._departed.append(_Departed(old, known))
+            self._arrived.append(new)
+            return
+        count = len(self.unknown)
+        self._pair(old, known, new, has_moved=has_moved)
+        if is_changed and (not is_minor or (successors and new.get(ID) is None)):
+            inherited = self.unknown[count:]
+            self._maybe_lost |= {e.name for e in inherited if id(e.owner) not in self._claimed}
+
+    def _is_respelled(self, old: dict[str, Any], known: dict[str, Any]) -> bool:
+        """Return whether ``known`` is a mapping that lacks a stored key, as that key is spelled."""
+        return not old.keys() <= known.keys() and id(known) in self._order.mappings
+
+    def _with_known_keys(self, old: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
+        """Return ``old`` with the model's spelling of a mapping's keys, such as times or UUIDs."""
+        if known.keys() <= old.keys() or not self._is_respelled(old, known):
+            return old
+        if self._order.has_same_order(old, known):
+            return dict(zip(known, old.values(), strict=True))
+        unmatched = [each for key, each in old.items() if key not in known]
+        self.lost |= _names_in(unmatched) - _names_in(list(known.values()))
+        return {key: each for key, each in old.items() if key in known}
 
     def _elements(self, old: list[Any], known: list[Any]) -> list[tuple[Any, Any]]:
         """Return the ``old`` and ``known`` form of each element, in the order of ``known``."""
@@ -509,6 +599,8 @@ class _Matching:
                 matches[index] = index
                 if type(new[index]) is dict and new[index].get(ID) is None:
                     self._edited.append(new[index])
+        if has_moved:  # A doubt is no error inside a moved object, because 0.6 accepted that.
+            self._doubtful.difference_update(id(read) for _, read in elements)
         is_changed = [read for _, read in elements] != new
         for index, (before, read) in enumerate(elements):
             if index in matches:
@@ -517,9 +609,7 @@ class _Matching:
                 if (is_changed or may_be_copy) and id(new[matches[index]]) not in self._claimed:
                     self._note_copy(read)
                 self._pair(before, read, new[matches[index]], has_moved=has_moved)
-            # An object that is now in several places keeps its fields in each of them.
-            successors = self._successors.get(id(read), ())
-            if index not in matches or any(id(each) not in self._paired for each in successors):
+            else:
                 self._departed.append(_Departed(before, read))
         matched = set(matches.values())
         self._arrived += [each for index, each in enumerate(new) if index not in matched]
@@ -596,6 +686,7 @@ class _Matching:
     def _unknown_in(self, old: Any, known: Any) -> Iterator[tuple[dict[str, Any], str]]:
         """Yield each unknown field outside of lists, as its stored object and its name."""
         if type(old) is type(known) is dict:
+            old = self._with_known_keys(old, known)
             aliases = {self._aliases.get(alias): alias for alias in known if alias not in old}
             for name, value in old.items():
                 if (alias := aliases.get(name, name)) in known:
@@ -616,7 +707,7 @@ class _Matching:
                 groups[self._order.group_of(each)].append(each)
             grouped_count = len(self._arrived)
             old, known = self._departed.popleft()
-            if successors := self._successors.get(id(known)):
+            if type(old) is dict and (successors := self._successors.get(id(known))):
                 for each in successors:
                     if id(each) not in self._paired:
                         self._pair(old, known, each, has_moved=True)
@@ -640,7 +731,11 @@ class _Matching:
         # Without a new object that resembles it, an object has simply been removed.
         new_objects = self._unmatched_in(self._arrived)
         new_names = {name for each in new_objects for name in each}
+        new_ids = {_format(each.get(ID)) for each in new_objects}
         for old, known in unmatched:
+            is_identified = id(known) in self._successors and known.get(ID) is not None
+            if is_identified and _format(known[ID]) not in new_ids:
+                continue  # It was found, and no new object is its copy.
             if not new_names.isdisjoint(known):
                 self.lost |= old.keys() - known.keys()
             elif new_objects or self._edited:  # A model may omit defaults, so names prove nothing.
@@ -649,12 +744,14 @@ class _Matching:
     def _take_apart(self, old: Any, known: Any) -> Iterator[tuple[Any, Any]]:
         """Yield the ``old`` and ``known`` form of each object in a part that was not found.
 
-        The elements of its lists are queued in `_departed` instead, because each may have moved on
-        its own.
+        The elements of its lists and the objects that were followed are queued in `_departed`
+        instead, because each may have moved on its own.
         """
-        if type(old) is type(known) is dict:
+        if type(old) is dict and id(known) in self._successors:
+            self._departed.append(_Departed(old, known))
+        elif type(old) is type(known) is dict:
             self._stored[id(known)] = old, known
-            old = self._with_aliases(old, known)
+            old = self._with_aliases(self._with_known_keys(old, known), known)
             yield old, known
             for name in known:
                 yield from self._take_apart(old.get(name), known[name])
