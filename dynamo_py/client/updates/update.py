@@ -130,7 +130,7 @@ class Target(Struct, frozen=True):
     fetched: Callable[[str | bytes, wire.Fetched], Fetched]
     undecoded: Callable[[str | bytes, wire.Fetched], Fetched]
     encoded: Callable[[Any, Sequence[bytes], Origins | None], bytes]
-    """Encodes a value, given the encoded values that it replaces and its elements' origins."""
+    """Encodes a value, given the encoded values that it replaces and its objects' origins."""
     write: SendWrite
     has_new_codec: Callable[[Codec, Countdown], Awaitable[bool]]
     """Asks the cluster whether the bucket's codec differs from the given codec."""
@@ -175,7 +175,7 @@ class Update:
         self._deletes_nothing = False
         """Whether this update's latest draft deletes only values that have already expired."""
         self._origins: Origins | None = None
-        """The list elements of the value that the function has last received."""
+        """The objects of the value that the function has last received."""
         self._field_change: FieldChange | None = None
         """The record of changed fields in the draft that has this update's value."""
         self._kept: Fetched | None = None

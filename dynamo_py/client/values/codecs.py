@@ -71,11 +71,11 @@ class Codec(msgspec.Struct, frozen=True):
     """Tests whether a decoded instance has exactly the content of its JSON, if there is a model."""
 
     def origins_in(self, read: Any) -> Origins | None:
-        """Note the list elements of a decoded value before a function edits it, for `for_edit`."""
+        """Note the objects of a decoded value before a function edits it, for `for_edit`."""
         return None if self.leaf_classes is None else Origins(self.leaf_classes, read)
 
     def for_edit(self, origins: Origins | None, value: Any) -> Codec:
-        """Return a codec that recognizes the list elements of ``origins`` in ``value``."""
+        """Return a codec that recognizes the objects of ``origins`` in ``value``."""
         if origins is None or self.keep_unknown_of_edit is None:
             return self
         return msgspec.structs.replace(self, keep_unknown=self.keep_unknown_of_edit(origins, value))
