@@ -9,7 +9,7 @@ from dynamo_py import CursorExpired
 from dynamo_py.background.copying.departing_logs import DepartingLogs
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, grow, roll_back_all, rolling_restart, simulated
+from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated, until
 
 pytestmark = pytest.mark.slow
 
@@ -149,24 +149,28 @@ async def test_a_copied_log_still_reveals_a_rollback(sim, bucket):
 
 
 @simulated(5, partitions=16)
-async def test_a_proven_outage_in_the_only_log_is_not_taken_for_a_rollback(sim, bucket):
-    await fill(bucket, KEYS)
+async def test_a_proven_outage_is_no_rollback_although_the_witnesses_have_moved(sim, bucket):
+    await fill(bucket, 10)
     feed = bucket.changes(await cursor_now(bucket))
     sim.crash(1)
-    sim.crash(2)
+    sim.pause(3)
     await trio.sleep(20)
     await feed.poll(2)
     sim.restart(1)
-    sim.restart(2)
+    sim.resume(3)
     await sim.wait_converged()
+    await set_replicas(sim, 2)
+    await sim.store.admin.leave("n5")
+    await until(lambda: 5 not in sim.nodes)
+    await sim.wait_converged()
+    await set_replicas(sim, 3)
     values = await fill(bucket, KEYS, "later")
-    await set_replicas(sim, 1)
-    await grow(sim, 1)
     assert dict((await read_all(bucket, feed.cursor))[0]) == values
 
 
+@pytest.mark.parametrize("counts", [(1,), (1, 3)], ids=str)
 @simulated(**NO_REPAIR)
-async def test_a_log_with_a_proven_outage_is_no_witness(sim, bucket):
+async def test_a_log_with_a_proven_outage_is_no_witness(sim, bucket, counts):
     bucket = sim.store.bucket("sorted/b", codec="json")
     _, (first, second, last) = primaries(sim, b"sorted/b\0g/k")
     earlier = await cursor_now(bucket, "g/")
@@ -180,8 +184,8 @@ async def test_a_log_with_a_proven_outage_is_no_witness(sim, bucket):
     for k in (last, first, second):
         sim.restart(k)
     await sim.wait_converged()
-    await set_replicas(sim, 1)
-    await set_replicas(sim, 3)
+    for count in counts:
+        await set_replicas(sim, count)
     assert not (await bucket.get("g/k")).exists
     with pytest.raises(CursorExpired):
         await read_all(bucket, lost, "g/")

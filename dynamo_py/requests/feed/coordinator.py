@@ -660,7 +660,7 @@ class _PageReader:
         If a node that the reader has skipped hands a log over, the new owner only knows that the
         log was not running at the cursor's time. A rollback affects a majority, and leaves no log
         that was running. So a witness refutes it, and a primary that has not answered still may.
-        A proven outage needs no witness, because it is no sign of a rollback.
+        For a proven outage, any log that was running is enough, even if it has moved since.
         """
         sweep = self._sweep
         # Without a skipped node or a deferred partition, every node has answered the reader's last
@@ -672,14 +672,14 @@ class _PageReader:
         for partition in trimmed:
             logs = self._logs(partition)
             # A log that may have been rolled back is reported as trimmed.
-            reported = [node for node, log in logs.items() if log is LogState.TRIMMED]
-            suspects = [node for node in reported if (partition, node) not in self._outages]
+            suspects = [node for node, log in logs.items() if log is LogState.TRIMMED]
+            unproven = [node for node in suspects if (partition, node) not in self._outages]
             # The states of the witnesses' logs. `UNKNOWN` means that a witness may still answer.
             witnesses = {log for node, log in logs.items() if self._is_witness(partition, node)}
             # An unexplained downtime in a majority of the logs counts as a rollback.
-            if len(suspects) >= majority(len(logs)):
+            if len(unproven) >= majority(len(logs)):
                 return False
-            if LogState.COMPLETE in witnesses or not suspects:
+            if LogState.COMPLETE in witnesses or (not unproven and self._has_kept_log(partition)):
                 may_be_outage = True
                 continue
             # Leave the question open if the partition would expire, but a witness has yet to
@@ -689,6 +689,16 @@ class _PageReader:
             for node in suspects:
                 self._suspects[partition, node] = LogState.UNKNOWN if is_open else LogState.TRIMMED
         return may_be_outage
+
+    def _has_kept_log(self, partition: int) -> bool:
+        """Return whether a complete log was running at the partition's last read."""
+        time = self._sweep.last_read_of(partition)
+        return any(
+            log is LogState.COMPLETE
+            and not self._served_no_readers(partition, node)
+            and not _may_have_been_down(self._lists[node], time)
+            for node, log in self._logs(partition).items()
+        )
 
     def _served_no_readers(self, partition: int, node: bytes) -> bool:
         """Return whether the partition's last read is within a gap or an outage of a node's log."""
