@@ -20,6 +20,7 @@ import msgspec
 
 from dynamo_py.causality import EMPTY, Sibling, decode_record
 from dynamo_py.causality.field_merge import with_explicit_times
+from dynamo_py.causality.renewals import renewed
 from dynamo_py.causality.resets import reconciled
 from dynamo_py.causality.siblings import EXPIRY_FIELD
 from dynamo_py.causality.visibility import oldest_first
@@ -386,8 +387,9 @@ def row_of(routing_key: bytes, record: bytes) -> BackupRow:
         warn_of_undone_delete(key, kind)
     if len(record) > FRAME_BYTES_MAX:  # A restore sends all siblings of a key in one frame.
         log.warning("a key is too large to be restored: merge its siblings", bucket=bucket, key=key)
-    # The row has no resets, so apply them now. At time 0, no value has expired.
-    saved = oldest_first(msgspec.structs.replace(held, siblings=reconciled(held.siblings)), 0)
+    # The row has no resets or stamps, so apply them now. At time 0, no value has expired.
+    siblings = renewed(reconciled(held.siblings))
+    saved = oldest_first(msgspec.structs.replace(held, siblings=siblings), 0)
     values = [
         Value(
             data_of(sibling.value or b""),

@@ -15,8 +15,12 @@ from msgspec.structs import replace
 
 from dynamo_py.causality.data_types import data_type_of, decode_state
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.resets import resets_of
 from dynamo_py.causality.siblings import Sibling
 from dynamo_py.errors import ProtocolError
+
+CLOCK_LAG_MS_MAX = 1000
+"""Maximum time by which a write's timestamp precedes the moment at which it checks for expiry."""
 
 
 def renewed(siblings: tuple[Sibling, ...]) -> tuple[Sibling, ...]:
@@ -42,6 +46,8 @@ def _renews(longer: Sibling, version: Sibling) -> bool:
     is_counter = data_type == "counter"
     if (is_counter and longer.expires_ms) or longer.original_timestamp != longer.timestamp:
         return False
+    if not is_counter and milliseconds(longer.timestamp) + CLOCK_LAG_MS_MAX < end_ms:
+        return True  # The usual case, for which a large value need not be decoded.
     try:
         state = decode_state(longer.value or b"")
     except ProtocolError:  # A record may travel without its values.
@@ -50,7 +56,7 @@ def _renews(longer: Sibling, version: Sibling) -> bool:
         return False
     if 0 < milliseconds(longer.expiry_stamp.timestamp) < end_ms:
         return True
-    # An expiry removes all entries, so an old entry proves a series of timely renewals. A counter
-    # may have been made permanent after ``version`` had already dropped out of its total.
-    times = (longer.timestamp, *state.entry_times())
-    return not is_counter and milliseconds(min(times)) < end_ms
+    # An expiry removes all entries, so an old entry proves a series of timely renewals, unless a
+    # restore has brought it back. A counter may have become permanent after ``version`` expired.
+    oldest = max(min((longer.timestamp, *state.entry_times())), resets_of(longer).assigned_at)
+    return not is_counter and milliseconds(oldest) < end_ms

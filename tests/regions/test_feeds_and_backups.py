@@ -5,14 +5,15 @@ from __future__ import annotations
 import pytest
 import trio
 
-from backups import add_increment, back_up, restore
+from backups import add_increment, back_up, restore, survey
 from dyn_cli.files.exporting import Exporter
-from dynamo_py import CursorExpired, NodeUnavailable
+from dynamo_py import NEVER, CursorExpired, NodeUnavailable
 from dynamo_py.background.regions.catch_up import CatchUp
 from dynamo_py.backup import taking
 from dynamo_py.backup.cuts import held_cut
 from dynamo_py.backup.format import BackupError, BucketSettings, RegionLag, SavedSettings, Scope
 from dynamo_py.backup.regions import WAIT_S_MAX, wait_for_regions
+from dynamo_py.backup.restore.comparing import KeyStatus
 from dynamo_py.backup.restore.settings import Selection, apply_settings
 from dynamo_py.server.http.changes import feed_response
 from dynamo_py.server.http.protocol.exchange import HttpRequest
@@ -245,3 +246,44 @@ async def test_a_quorum_that_is_too_large_for_another_region_is_only_noted(
     assert report.changes == ["bucket b: set r=1 (before: r=none)"]
     assert not report.failures
     assert is_dry_run or not report.differences
+
+
+@pytest.mark.parametrize("wait_s", [0, 30])
+@in_regions(SMALL, replicas=1)
+async def test_a_backup_keeps_a_change_that_a_renewal_has_extended(sim, eu, us, place, wait_s):
+    near, far = eu.bucket("b"), us.bucket("b")
+    await near.set_of("set").add("old", ttl=20)
+    await near.counter("counter").add(1, ttl=20)
+    await caught_up(sim)
+    sim.cut("us")
+    await near.set_of("set").add("near", ttl=1000)
+    await near.counter("counter").add(10, ttl=NEVER)
+    await far.set_of("set").add("far")
+    await far.counter("counter").add(100)
+    sim.heal()
+    await caught_up(sim)
+    await trio.sleep(wait_s)
+    await back_up(place, eu)
+    assert (await survey(place, eu))[KeyStatus.SAME] == 2
+    await near.delete_many(["set", "counter"])
+    await restore(place, eu)
+    await trio.sleep(30 - wait_s)
+    assert await near.set_of("set").value() == {"old", "near", "far"}
+    assert await near.counter("counter").value() == 111
+
+
+@in_regions(SMALL, replicas=1)
+async def test_restored_entries_do_not_revive_an_expired_change(sim, eu, us, place):
+    near = eu.bucket("b").set_of("set")
+    await near.add("saved", ttl=1000)
+    await back_up(place, eu)
+    await near.add("brief", ttl=10)
+    await caught_up(sim)
+    sim.cut("us")
+    await us.bucket("b").set_of("set").add("far")
+    await trio.sleep(15)
+    await restore(place, eu)
+    await near.add("new")
+    sim.heal()
+    await caught_up(sim)
+    assert await near.value() == {"saved", "new"}

@@ -19,6 +19,7 @@ from dynamo_py.causality.data_types import (
 )
 from dynamo_py.causality.siblings import EXPIRY_FIELD, stamp_in
 from dynamo_py.causality.visibility import live_values, visible_values
+from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, restored_write_id
 from dynamo_py.errors import DynamoError
 from dynamo_py.wire.client.backups import SavedValue
 from dynamo_py.wire.client.buckets import is_strong
@@ -69,7 +70,8 @@ class ValueChooser:
 
 def _sibling_of(number: int, value: Value) -> Sibling:
     """Convert a row's value to a sibling whose timestamp is its ``number`` in the row."""
-    write_id = number.to_bytes(16, "big")
+    # The row's expiry times are final, and only restored siblings never renew each other.
+    write_id = restored_write_id(ORIGINAL_TIMESTAMP_END - 1, nonce=number)
     dot, data = Dot(0, 0, number), bytes_of(value.value)
     sibling = Sibling(dot, data, number, write_id, expires_ms=value.expires_ms)
     return with_fields(sibling, _fields_of(value))
