@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, Record, decode_outline, decode_record, has_fields
 from dynamo_py.causality.field_changes import Baseline, FieldChange, split_context
-from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES, TIMES_FIELD
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES, TIMES_FIELD, TYPE_FIELD
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client import strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
@@ -92,6 +92,8 @@ MERGE_PAUSE_S = 0.02
 """Initial upper bound of the pause between attempts to merge siblings. It doubles each time."""
 ABANDONED_POLL_S = 0.05
 """Maximum interval at which a get checks whether the write of a cancelled update has ended."""
+_FORMAT_FIELDS = (TIMES_FIELD, TYPE_FIELD, "ce")
+"""The named fields that hold only for the old value's bytes. The last is its Content-Encoding."""
 
 _changing: ContextVar[Ticket | None] = ContextVar("changing", default=None)
 """The update whose ``change`` function is currently running in this thread or task."""
@@ -613,8 +615,7 @@ def _metadata(record: Record, now_ms: int, has_one_winner: bool) -> dict[str, by
     fields: dict[str, bytes] = {}
     for value in visible_values(record, now_ms, has_one_winner):
         fields |= value.value_fields
-    fields.pop(TIMES_FIELD, None)  # These times describe the old value.
-    return fields
+    return {name: content for name, content in fields.items() if name not in _FORMAT_FIELDS}
 
 
 def _refuse_data_type(found: Fetched) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 
 import pytest
 
-from dynamo_py import DELETE
+from dynamo_py import DELETE, UnreadableValue
 
 HEADERS = {
     "Content-Type": "application/vnd.person+json",
@@ -63,3 +64,25 @@ def test_a_transaction_keeps_the_headers_of_the_value_that_it_has_read(node, ask
     assert (bucket.get(key).one(), stored_headers(ask, path)) == (3, HEADERS)
     node.store.transaction(lambda tx: tx.write(bucket, key, 0))
     assert stored_headers(ask, path)["X-Riak-Meta-Owner"] is None
+
+
+def test_an_update_drops_the_content_encoding_of_the_old_bytes(node, ask):
+    key = "/buckets/zipped/keys/k"
+    ask("PUT", key, gzip.compress(b"text"), Content_Type="text/html", Content_Encoding="gzip")
+    node.store.bucket("zipped").update("k", gzip.decompress)
+    response, body = ask("GET", key)
+    assert (body, response.headers["Content-Type"]) == (b"text", "text/html")
+    assert "Content-Encoding" not in response.headers
+
+
+def test_a_transaction_can_replace_a_counter_that_it_has_tried_to_read(node):
+    bucket = node.store.bucket("strong/replaced")
+    bucket.counter("k").add(1)
+
+    def replace_counter(tx):
+        with pytest.raises(UnreadableValue):
+            tx.read(bucket, "k")
+        tx.write(bucket, "k", b"plain")
+
+    node.store.transaction(replace_counter)
+    assert bucket.get("k").one() == b"plain"
