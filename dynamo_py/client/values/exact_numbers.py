@@ -180,7 +180,7 @@ def keep_digits(data: bytes, replaced: Sequence[bytes]) -> bytes:
     """Return the JSON ``data`` with the stored text of each number whose float is unchanged.
 
     ``replaced`` has the stored values from which ``data`` was derived, oldest first. The newest
-    text wins. A number that has moved keeps its text, unless several texts give the same float.
+    text wins. A number that has left its field or list cannot be told from a new one.
     """
     try:
         if not any(_loses_digits(each, data) for each in replaced):
@@ -194,16 +194,6 @@ def keep_digits(data: bytes, replaced: Sequence[bytes]) -> bytes:
         return data
     for before, after in pairs:
         after.text = before.text
-    paired = {id(each) for pair in pairs for each in pair}
-    departed: defaultdict[str, set[str]] = defaultdict(set)
-    for number in _leaves(stored):
-        if isinstance(number, _LongFloat) and id(number) not in paired:
-            departed[repr(number)].add(number.text)
-    for number in _leaves(new):
-        if id(number) not in paired and isinstance(number, _LongFloat):
-            texts = departed[repr(number)]
-            if len(texts) == 1:
-                [number.text] = texts
     return msgspec.json.encode(new, enc_hook=lambda number: _raw(number.text))
 
 
@@ -253,19 +243,15 @@ def _unchanged_numbers(old: Any, new: Any) -> Iterator[tuple[_LongFloat, _LongFl
 
 
 def _paired_elements(old: list[Any], new: list[Any]) -> Iterator[tuple[Any, Any]]:
-    """Match the elements of two lists by content, because positions shift.
-
-    The remaining elements count as edited, and are matched in order, if their counts are equal.
-    """
+    """Match the elements of two lists by content, because positions shift, or else by index."""
     equal: defaultdict[str, deque[int]] = defaultdict(deque)
     for index, each in enumerate(old):
         equal[repr(each)].append(index)
-    edited = []
-    for each in new:
+    edited = set()
+    for index, each in enumerate(new):
         if indexes := equal[repr(each)]:
             yield old[indexes.popleft()], each
         else:
-            edited.append(each)
-    remaining = sorted(index for indexes in equal.values() for index in indexes)
-    if len(remaining) == len(edited):
-        yield from zip((old[index] for index in remaining), edited, strict=True)
+            edited.add(index)
+    for indexes in equal.values():
+        yield from ((old[index], new[index]) for index in indexes if index in edited)
