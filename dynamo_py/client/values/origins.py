@@ -147,12 +147,7 @@ def _with_json(
         return [(content.get(root), document)]
     if type(document) is not dict:  # A struct may be stored as an array.
         return ()
-    parts = [_entry(document, key, aliases) for key in content]
-    # pydantic spells some keys, such as tuples, in its own way. Only their order identifies them.
-    is_whole = isinstance(owner, Mapping) and len(content) == len(document)
-    if is_whole and parts.count(None) > list(document.values()).count(None):
-        parts = list(document.values())
-    return zip(content.values(), parts, strict=True)
+    return [(part, _entry(document, key, aliases)) for key, part in content.items()]
 
 
 def _entry(document: dict[str, Any], key: Any, aliases: Mapping[str, str]) -> Any:

@@ -98,6 +98,11 @@ class _Order:
         mappings = {id(part): shape for shape, part in parts if shape.is_a(Mapping)}
         return {number: mappings[number] for number in mappings.keys() - with_fields}
 
+    def is_respelled(self, old: dict[str, Any], known: dict[str, Any]) -> bool:
+        """Return whether ``known`` is a mapping that lacks a stored key, as that key is spelled."""
+        has_fields = known is self.document and self._shape.fields  # This avoids a full search.
+        return not (has_fields or old.keys() <= known.keys()) and id(known) in self.mappings
+
     def has_same_order(self, old: dict[str, Any], known: dict[str, Any]) -> bool:
         """Return whether each entry of a mapping was read from the stored entry at its position."""
         if len(old) != len(known):
@@ -108,7 +113,10 @@ class _Order:
             entries = list(zip(known, old.values(), strict=True))
             read = self._read_with(old, dict(reversed(entries)))
             is_sorted = len(old) > 1 and _format(read) == _format(self.document)
-            self._keeps_order[kind] = self._matches(self.document, read) and not is_sorted
+            # An ignored entry and an added default also look like a respelled key.
+            rest = self._read_with(old, {key: old[key] for key in old if key in known})
+            is_read = self._matches(self.document, read) and not self._matches(self.document, rest)
+            self._keeps_order[kind] = is_read and not is_sorted
         return self._keeps_order[kind]
 
     @cached_property
@@ -137,6 +145,17 @@ class _Order:
         if type(old) is type(known) is list:
             return any(map(self.may_have_unknown, old, known)) or not self.is_kept(old, known)
         return True
+
+    def needs_identity(self, new: Any) -> bool:
+        """Return False if only the whole value has unknown fields, and ``new`` cannot hold it."""
+        old, known = self.stored, self.document
+        if not type(old) is type(known) is dict:
+            return True
+        # If the model writes other names, any stored name may be an alias or a respelled key.
+        names = known if known.keys() <= old.keys() else old
+        return any(self.may_have_unknown(old[name], known.get(name)) for name in names) or any(
+            each is not new and each.keys() == known.keys() for each in _objects_in(new)
+        )
 
     def is_ignored(self, old: dict[str, Any], name: str) -> bool:
         """Return whether the model ignores a field of ``old``, which is a part of `stored`.
@@ -377,7 +396,8 @@ def _differing_fields(first: Any, second: Any) -> Iterator[tuple[int, str]]:
 class _Matching:
     """Finds the object in a new document that belongs to each object of one stored value.
 
-    1. An object is matched with the same Python object, wherever that is now.
+    1. An object is matched with the same Python object, wherever that is now. The whole value is
+       always matched with the whole new document too.
     2. Failing that, an object that has a name, as a field or as an entry of a dict, is matched by
        that name, unless its id differs. An element of a list is matched by content within its list,
        because positions shift, or with an edited copy in its place.
@@ -430,16 +450,15 @@ class _Matching:
         old, document = self._order.stored, self._order.document
         if not self._order.may_have_unknown(old, document):
             return
-        for known, targets in moves(document, new) if moves else ():
+        followed = moves(document, new) if moves and self._order.needs_identity(new) else ()
+        for known, targets in followed:
             self._traced.add(id(known))
             if successors := [each for each in targets if type(known) is type(each) is dict]:
                 self._successors.setdefault(id(known), []).extend(successors)
                 self._claimed.update(map(id, successors))
-        # The key identifies the whole value, whatever its content, unless an object has moved.
-        if id(document) in self._successors or id(new) in self._claimed:
-            self._pair_named(old, document, new, has_moved=False)
-        else:
-            self._pair(old, document, new, has_moved=False)
+        self._pair(old, document, new, has_moved=False)  # The key identifies the whole value.
+        if id(new) in self._claimed and id(document) not in self._successors:
+            self._paired.discard(id(new))  # It was a nested object, and brings its own fields too.
         self._report_replacements()
         # The search is needed only if a part that has left its place has unknown fields.
         if any(_names_in(before) - _names_in(read) for before, read in self._departed):
@@ -489,7 +508,9 @@ class _Matching:
             if number not in self._paired and number not in self._claimed
         ]
 
-    def _pair(self, old: Any, known: Any, new: Any, *, has_moved: bool) -> None:
+    def _pair(
+        self, old: Any, known: Any, new: Any, *, has_moved: bool, is_element: bool = False
+    ) -> None:
         """Match a part with the part ``new``, and collect its unknown fields at any depth."""
         if type(old) is type(known) is type(new) is dict:
             self._paired.add(id(new))
@@ -497,12 +518,12 @@ class _Matching:
             # An object that is now in several places keeps its fields in each of them.
             if any(id(each) not in self._paired for each in self._successors.get(id(known), ())):
                 self._departed.append(_Departed(old, known))
-            has_moved |= self._is_respelled(old, known)
+            has_moved |= self._order.is_respelled(old, known)
             old = self._with_known_keys(old, known)
             # The model also reads a field that was stored by name, but writes it under its alias.
             names = {alias: self._aliases.get(alias) for alias in known if alias not in old}
             old = old | {alias: old[name] for alias, name in names.items() if name in old}
-            if known != new and id(known) not in self._successors:
+            if known != new and not (is_element and id(known) in self._successors):
                 self._changed.append((old, known, new))
             for name, value in old.items():
                 if name not in known:
@@ -525,33 +546,28 @@ class _Matching:
         if not type(known) is type(new) is dict or any(each is new for each in successors):
             self._pair(old, known, new, has_moved=has_moved)
             return
-        is_changed = known != new and id(known) not in self._order.mappings
-        is_minor = is_minor_change(known, new)
-        # If the stored object has moved away, its place is no evidence of a copy.
-        is_other = self._order.has_other_id(known, new) or (successors and not is_minor)
-        if id(new) in self._claimed or (is_changed and is_other):
+        # Without identity, a changed object may be the stored one after an edit in place.
+        is_replaced = (
+            id(known) in self._traced and known != new and id(known) not in self._order.mappings
+        )
+        if id(new) in self._claimed or (is_replaced and self._order.has_other_id(known, new)):
             self._departed.append(_Departed(old, known))
             self._arrived.append(new)
             return
         count = len(self.unknown)
         self._pair(old, known, new, has_moved=has_moved)
-        if is_changed and (not is_minor or (successors and new.get(ID) is None)):
+        has_same_id = known.get(ID) is not None and known[ID] == new.get(ID)
+        # If the stored object has moved away, its place is little evidence of a copy.
+        if is_replaced and not has_same_id and (successors or not is_minor_change(known, new)):
             inherited = self.unknown[count:]
             self._maybe_lost |= {e.name for e in inherited if id(e.owner) not in self._claimed}
 
-    def _is_respelled(self, old: dict[str, Any], known: dict[str, Any]) -> bool:
-        """Return whether ``known`` is a mapping that lacks a stored key, as that key is spelled."""
-        return not old.keys() <= known.keys() and id(known) in self._order.mappings
-
     def _with_known_keys(self, old: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
         """Return ``old`` with the model's spelling of a mapping's keys, such as times or UUIDs."""
-        if known.keys() <= old.keys() or not self._is_respelled(old, known):
-            return old
-        if self._order.has_same_order(old, known):
+        is_respelled = not known.keys() <= old.keys() and self._order.is_respelled(old, known)
+        if is_respelled and self._order.has_same_order(old, known):
             return dict(zip(known, old.values(), strict=True))
-        unmatched = [each for key, each in old.items() if key not in known]
-        self.lost |= _names_in(unmatched) - _names_in(list(known.values()))
-        return {key: each for key, each in old.items() if key in known}
+        return old
 
     def _elements(self, old: list[Any], known: list[Any]) -> list[tuple[Any, Any]]:
         """Return the ``old`` and ``known`` form of each element, in the order of ``known``."""
@@ -608,7 +624,7 @@ class _Matching:
                 may_be_copy = id(read) in self._traced or id(read) in self._maybe_copied
                 if (is_changed or may_be_copy) and id(new[matches[index]]) not in self._claimed:
                     self._note_copy(read)
-                self._pair(before, read, new[matches[index]], has_moved=has_moved)
+                self._pair(before, read, new[matches[index]], has_moved=has_moved, is_element=True)
             else:
                 self._departed.append(_Departed(before, read))
         matched = set(matches.values())
@@ -770,21 +786,17 @@ class _Matching:
         Likewise, a new object may be the replaced object, or may only equal it.
         """
         sources = [(old, known) for old, known, _ in self._changed]
-        sources += [
-            (old, known)
-            for old, known in self._departed
-            if type(old) is type(known) is dict and id(known) not in self._successors
-        ]
+        sources += [each for each in self._departed if type(each.old) is type(each.known) is dict]
         with_unknown = [(old, known) for old, known in sources if old.keys() - known.keys()]
         if not with_unknown:
             return
         # An object with unknown fields now appears under another name. Its fields do not follow.
-        results = {_format(new) for _, _, new in self._changed}
+        results = {_format(new) for _, _, new in self._changed if id(new) not in self._claimed}
         for old, known in with_unknown:
             if _format(known) in results:
                 self.lost |= old.keys() - known.keys()
         # Likewise if the earlier content of a changed object appears in a place that is new.
-        arrived = set(map(_format, _objects_in(self._arrived)))
+        arrived = set(map(_format, self._unmatched_in(self._arrived)))
         for old, known, _ in self._changed:
             if _format(known) in arrived:
                 self.lost |= old.keys() - known.keys()

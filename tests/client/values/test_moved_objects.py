@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from copy import copy, deepcopy
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta
+from datetime import datetime
 from enum import IntEnum
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -16,6 +16,7 @@ import pytest
 from dynamo_py import InvalidRequest
 from dynamo_py.client.values.guesses import guess_log
 from dynamo_py.client.values.models import model_codec
+from dynamo_py.client.values.origins import Origins
 
 pydantic = pytest.importorskip("pydantic")
 
@@ -103,11 +104,25 @@ class Link:
     next: Link | None = None
 
 
-def test_the_whole_value_can_move_into_a_field_and_back():
+def test_the_whole_value_keeps_its_fields_and_takes_them_into_a_field(caplog):
     stored = {"name": "a", "next": None, "tag": 1}
     pushed = updated(Link, stored, lambda head: Link("b", head))
-    assert pushed == {"name": "b", "next": stored}
-    assert updated(Link, pushed | {"tag": 2}, lambda head: head.next) == stored
+    assert pushed == {"name": "b", "next": stored, "tag": 1}
+    assert not caplog.records
+
+
+def test_a_nested_object_that_becomes_the_whole_value_adds_its_fields(caplog):
+    last = {"name": "c", "next": None, "tag": 3}
+    stored = {"name": "a", "next": {"name": "b", "next": last, "tag": 2, "own": 2}, "tag": 1}
+    new = updated(Link, stored, lambda head: head.next)
+    assert new == {"name": "b", "next": last, "tag": 1, "own": 2}
+    assert not caplog.records
+
+
+def test_objects_are_not_followed_if_only_the_whole_value_has_unknown_fields(monkeypatch):
+    monkeypatch.setattr(Origins, "moves", lambda *_: pytest.fail("the objects were followed"))
+    stored = board(todo={"k": {"name": "a", "state": 0}}, tag=1)
+    assert updated(Board[Job], stored, lambda read: add_one(read.todo))["tag"] == 1
 
 
 def from_name(stored):
@@ -156,6 +171,38 @@ def test_small_edits_copies_and_edits_in_place_keep_the_fields_quietly(change, c
     new = updated(Board[NumberedJob], stored, change)
     assert ((new["last"] or new["current"])["tag"], new["todo"]) == ("a", stored["todo"])
     assert not caplog.records
+
+
+def test_a_copy_with_the_same_id_keeps_the_fields_although_the_original_has_moved(caplog):
+    stored = board(current=job("a", id=1))
+    new = updated(
+        Board[NumberedJob], stored, lambda b: Board([], {}, NumberedJob("b", 1, 1), b.current)
+    )
+    assert new == board(current=job("b", state=1, id=1, tag="a"), last=stored["current"])
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("sibling_count", [1, 2])
+@pytest.mark.parametrize("edit", [{"id": 2}, {"name": "b", "state": 1}])
+def test_without_identity_an_object_in_a_field_keeps_its_fields(edit, sibling_count, caplog):
+    codec, stored = model_codec(Board[NumberedJob]), board(current=job("a", id=1))
+    data = msgspec.json.encode(stored)
+    value = codec.decode(data)
+    vars(value.current).update(edit)
+    new = codec.keep_unknown(codec.encode(value), [data] * sibling_count)
+    assert msgspec.json.decode(new)["current"] == stored["current"] | edit
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("last", [None, job("b")])
+def test_a_snapshot_of_an_object_that_is_then_edited_gets_a_warning(last, caplog):
+    def snapshot(read):
+        read.last = deepcopy(read.current)
+        read.current.state = 1
+
+    new = updated(Board[Job], board(current=job("a"), last=last), snapshot)
+    assert new["current"] == job("a", state=1)
+    assert "drops fields" in caplog.text
 
 
 @dataclass
@@ -224,9 +271,24 @@ def test_a_respelled_key_is_stored_once_and_can_be_removed():
 def test_respelled_keys_that_a_validator_sorts_get_a_warning_instead_of_a_guess(caplog):
     by_key = pydantic.AfterValidator(lambda jobs: dict(sorted(jobs.items())))
     stored = {key: job("a", tag=key) for key in TIMES}
-    new = updated(Annotated[dict[datetime, Job], by_key], stored, copy)
-    assert list(new.values()) == [{"name": "a", "state": 0}] * 2
-    assert "fields=tag" in caplog.text
+    new = updated(Annotated[dict[datetime, Job], by_key], stored, add_one)
+    assert list(new.values()) == [{"name": "a", "state": 1}] * 2
+    assert "drops fields" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "validator",
+    [
+        lambda flags: {key: flags.get(key, 0) for key in ("mail", "sms")},
+        lambda flags: {key: flags[key] for key in flags if key == "mail"} | {"sms": 0},
+    ],
+)
+@pytest.mark.parametrize("others", [{"push": 0}, {"push": 1}, {"push": 5, "fax": 2}])
+def test_entries_that_a_validator_replaces_with_defaults_are_kept(validator, others, caplog):
+    model = Annotated[dict[str, int], pydantic.AfterValidator(validator)]
+    new = updated(model, {"mail": 1} | others, lambda read: read.update(mail=2))
+    assert new == {"mail": 2, "sms": 0} | others
+    assert not caplog.records
 
 
 def test_an_edit_of_an_entry_that_is_stored_twice_gets_a_warning(caplog):
@@ -235,17 +297,20 @@ def test_an_edit_of_an_entry_that_is_stored_twice_gets_a_warning(caplog):
     assert "drops fields" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("kind", "keys"), [(bool, ["true", "false"]), (timedelta, ["PT1H", "P1Y"])]
-)
-def test_objects_are_followed_under_keys_that_pydantic_spells_in_its_own_way(kind, keys):
-    model = Annotated[dict[kind, Job], BY_PYDANTIC]
-    stored = {key: job("a", tag=key) for key in keys}
-    new = updated(model, stored, lambda read: dict(zip(read, [*read.values()][::-1], strict=True)))
-    assert [each["tag"] for each in new.values()] == keys[::-1]
+def test_a_new_entry_inherits_nothing_if_a_serializer_sorts_the_dict():
+    by_key = pydantic.WrapSerializer(lambda jobs, dump: dump(dict(sorted(jobs.items()))))
+    model = Annotated[dict[bool, Job], by_key]
+    new = updated(model, {"true": job("a")}, lambda read: read | {False: Job("b")})
+    assert new == {"false": {"name": "b", "state": 0}, "true": job("a")}
 
 
 # --- random edits ------------------------------------------------------------------------------
+
+
+@dataclass
+class Document[T]:
+    boards: list[Board[T]]
+    previous: Document[T] | None = None
 
 
 class Edits:
@@ -323,17 +388,25 @@ def jobs(boards):
 def has_right_tags(seed, kind, steps):
     edits, expected = Edits(seed, kind, steps), []
     stored = [edits.stored_board() for _ in range(2)]
+    ending = edits.random.choice(["edit", "copy", "push", "pop"])
+    document = {"boards": stored, "previous": None}
+    if ending == "pop":
+        document = {"boards": [], "previous": document}
 
-    def change(boards):
+    def change(read):
+        boards = (read.previous or read).boards
         for each, fields in zip(jobs(boards), jobs(stored), strict=True):
             edits.noted(each, fields.get("tag"))
         for _ in range(edits.random.randint(1, 5)):
             edits.edit(boards)
         expected.extend(edits.tags[id(each)] for each in jobs(boards))
+        endings = {"copy": copy(read), "push": replace(read, previous=read), "pop": read.previous}
+        return endings.get(ending)
 
-    return [
-        each.get("tag") for each in jobs(updated(list[Board[kind]], stored, change))
-    ] == expected
+    new = updated(Document[kind], document | {"owner": "ann"}, change)
+    versions = [new, new["previous"]] if ending == "push" else [new]
+    assert [each.get("owner") for each in versions] == ["ann"] * len(versions)
+    return all([each.get("tag") for each in jobs(v["boards"])] == expected for v in versions)
 
 
 @pytest.mark.parametrize("kind", [Job, NumberedJob])
