@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from dynamo_py.causality import EMPTY, Record, decode_outline, decode_record, has_fields
 from dynamo_py.causality.field_changes import Baseline, FieldChange, split_context
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES, TIMES_FIELD, TYPE_FIELD
-from dynamo_py.causality.visibility import visible_values
+from dynamo_py.causality.visibility import live_values
 from dynamo_py.client import strong
 from dynamo_py.client.properties import TtlLike, ttl_ms
 from dynamo_py.client.results import (
@@ -157,14 +157,12 @@ class Update:
         resolve: Resolver | None,
         ttl: TtlLike,
         timeout_s: float,
-        merges_siblings: bool,
     ) -> None:
         self._requests = requests
         self._queues = queues
         self._target = target
         self._change = change
         self._resolve = resolve
-        self._merges_siblings = merges_siblings
         self._lifetime = lifetime_of(ttl)
         self._left = Countdown(requests, timeout_s)
         self._timeout_s = timeout_s
@@ -189,12 +187,12 @@ class Update:
         """The watch of the function's latest run. One run may change the key with a separate call,
         for example to create it, but a retry must not repeat that."""
 
-    async def run(self) -> Updated:
+    async def run(self, *, merges_siblings: bool) -> Updated:
         """Apply the change exactly once, and return the result of the write with the new value."""
-        done = await self._apply()
+        done = await self._apply(merges_siblings=merges_siblings)
         return updated(with_change(done, self._field_change), self._value)
 
-    async def _apply(self) -> Stored:
+    async def _apply(self, *, merges_siblings: bool) -> Stored:
         """Join the key's queue, follow its steps, and return the result of the write."""
         ticket = self._ticket
         outer = _changing.get()
@@ -235,7 +233,7 @@ class Update:
             # Report that this update changed no value, although its round has written.
             return replace(done, acked=(), hinted=(), siblings_count=0, primaries=0)
         # Siblings of a value that merges by field need no further write: reads merge them.
-        if not self._merges_siblings or done.siblings_count < 2 or self._field_change:
+        if not merges_siblings or done.siblings_count < 2 or self._field_change:
             return done
         try:
             return await self._merge_siblings(done)
@@ -380,12 +378,7 @@ class Update:
         version = context, expiry_timestamp_in(read)
         is_confirmed = self._ticket.queue.conflicts and version == self._version_read
         self._version_read = version
-        before = unchanged_draft(
-            found,
-            read,
-            checks_expiry=found.exists and not is_confirmed,
-            has_one_winner=not self._merges_siblings,
-        )
+        before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
         # The context has a baseline, which describes the fields that were read, only if the bucket
         # merges by field.
         if baseline is None:
@@ -590,9 +583,7 @@ def _may_be_changed(key: str | bytes) -> NodeUnavailable:
     )
 
 
-def unchanged_draft(
-    found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False, has_one_winner: bool = False
-) -> Draft:
+def unchanged_draft(found: Fetched, read: wire.Fetched, *, checks_expiry: bool = False) -> Draft:
     """Return a draft without data that has the context, expiry time and metadata of a read.
 
     The TTL is the longest remaining TTL of the visible values, or 0 if any of them never expires.
@@ -605,17 +596,18 @@ def unchanged_draft(
     expires_ms = None
     if found.exists:  # An exact time also keeps the bucket's TTL away from a permanent value.
         expires_ms = read.now_ms + left_ms if left_ms else NEVER_EXPIRES
-    metadata = {} if record is EMPTY else _metadata(record, read.now_ms, has_one_winner)
+    metadata = _metadata(record, read.now_ms) if found.exists and record.siblings else {}
     context = plain_context(found)
     return Draft(None, left_ms, context, expiry_seen, expires_ms, checks_expiry, None, metadata)
 
 
-def _metadata(record: Record, now_ms: int, has_one_winner: bool) -> dict[str, bytes]:
-    """Return the named fields of the visible values. The newest value with a field wins."""
-    fields: dict[str, bytes] = {}
-    for value in visible_values(record, now_ms, has_one_winner):
-        fields |= value.value_fields
-    return {name: content for name, content in fields.items() if name not in _FORMAT_FIELDS}
+def _metadata(record: Record, now_ms: int) -> dict[str, bytes]:
+    """Return the named fields of the newest value, or those that a merge by field shows."""
+    every = [each.value_fields for each in live_values(record, now_ms)]
+    kept = every if any(TIMES_FIELD in each for each in every) else every[-1:]
+    return {
+        name: data for each in kept for name, data in each.items() if name not in _FORMAT_FIELDS
+    }
 
 
 def _refuse_data_type(found: Fetched) -> None:

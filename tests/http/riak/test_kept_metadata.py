@@ -38,15 +38,26 @@ def test_an_update_keeps_the_headers_and_the_index_terms(node, ask, resolver, tt
     assert json.loads(ask("GET", f"/buckets/{name}/index/city_bin/oslo")[1]) == {"keys": []}
 
 
-@pytest.mark.parametrize(
-    ("resolver", "city"), [("union", "oslo"), ("fields", "oslo"), ("last_write_wins", None)]
-)
-def test_an_update_keeps_the_headers_of_the_siblings_that_it_merges(node, ask, resolver, city):
+@pytest.mark.parametrize("resolver", ["union", "last_write_wins"])
+def test_an_update_keeps_the_headers_of_the_newest_sibling(node, ask, resolver):
     key = f"/buckets/merged-{resolver}/keys/ann"
     ask("PUT", key, b'{"a":1}', **HEADERS)
     ask("PUT", key, b'{"b":2}', Content_Type="application/json", X_Riak_Meta_Owner="shop")
     node.store.bucket(f"merged-{resolver}", codec="json", resolver=resolver).update("ann", dict)
-    assert list(stored_headers(ask, key).values()) == ["application/json", city, "shop"]
+    assert list(stored_headers(ask, key).values()) == ["application/json", None, "shop"]
+
+
+def test_an_update_keeps_the_headers_of_all_siblings_that_merge_by_field(node, ask):
+    bucket, key = (
+        node.store.bucket("edits", codec="json", resolver="fields"),
+        "/buckets/edits/keys/k",
+    )
+    ask("PUT", key, b'{"a":0,"b":0}', **HEADERS)
+    form = bucket.get("k")
+    bucket.update("k", lambda old: old | {"a": 1})
+    bucket.put("k", {"a": 0, "b": 1}, context=form)
+    assert bucket.update("k", dict).value == {"a": 1, "b": 1}
+    assert stored_headers(ask, key) == HEADERS
 
 
 @pytest.mark.parametrize("ttl", [None, 1000])
