@@ -376,14 +376,6 @@ class TypeState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
         """Return the time of the latest included change by ``actor``, or 0 if there is none."""
         return self.parts[actor].seen if actor in self.parts else 0
 
-    def entry_times(self) -> Iterator[int]:
-        """Yield the time at which each entry was last changed."""
-        for part in self.parts.values():
-            for members in part.members.values():
-                yield from members.values()
-            for entries in (part.amounts, part.values, part.flags):
-                yield from map(_time, entries.values())
-
     @property
     def seen_times(self) -> dict[int, int]:
         """The time of each actor's latest included change, for use as `Operation.seen`."""

@@ -1,4 +1,4 @@
-"""Lets the concurrent versions of a CRDT expire together if their lifetimes overlap. Pure.
+"""Extends a CRDT's version if a concurrent write has renewed the value in time. Pure.
 
 Suppose that a set expires at 12:00. At 11:59, one region renews it for an hour, while another adds
 a member. In either order of these calls, the member lives for that hour. But the version with the
@@ -9,13 +9,10 @@ Stored siblings do not change. The next operation merges the versions, and so st
 
 from __future__ import annotations
 
-import math
-
 from msgspec.structs import replace
 
 from dynamo_py.causality.data_types import data_type_of, decode_state
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.resets import resets_of
 from dynamo_py.causality.siblings import Sibling
 from dynamo_py.errors import ProtocolError
 
@@ -24,39 +21,38 @@ CLOCK_LAG_MS_MAX = 1000
 
 
 def renewed(siblings: tuple[Sibling, ...]) -> tuple[Sibling, ...]:
-    """Return ``siblings``, with the latest expiry time that a renewal gives each CRDT version."""
+    """Return ``siblings``, with the expiry time that the last renewal gives each CRDT version."""
     versions = [each for each in siblings if each.value is not None and data_type_of(each)]
     if len({each.expires_ms for each in versions}) < 2:
         return siblings
-    # Start with the latest expiry time, so that it can pass through the versions in between.
+    # Start with the last renewal, so that it can pass through the versions in between.
     done: list[Sibling] = []
-    for version in sorted(versions, key=lambda each: each.expires_ms or math.inf, reverse=True):
+    for version in sorted(versions, key=_ttl_set_at, reverse=True):
         renewal = next((each for each in done if _renews(each, version)), version)
         done.append(replace(version, expires_ms=renewal.expires_ms))
     by_dot = {each.dot: each for each in done}
     return tuple(by_dot.get(each.dot, each) for each in siblings)
 
 
-def _renews(longer: Sibling, version: Sibling) -> bool:
-    """Return whether ``longer`` has kept the value alive since before ``version`` expires."""
+def _renews(later: Sibling, version: Sibling) -> bool:
+    """Return whether ``later`` has got a longer TTL while ``version`` was alive."""
     data_type, end_ms = data_type_of(version), version.expires_ms
-    if longer.expires_ms == end_ms or data_type_of(longer) != data_type:
+    # A counter's TTL is no renewal, because it starts a new time window.
+    is_longer = not later.expires_ms or (later.expires_ms > end_ms and data_type != "counter")
+    # A restored version is stamped with the time of the restore, and not of its TTL.
+    is_restored = later.original_timestamp != later.timestamp
+    if not is_longer or is_restored or data_type_of(later) != data_type:
         return False
-    # A counter's TTL starts a new time window, and a restored version has entries from the past.
-    is_counter = data_type == "counter"
-    if (is_counter and longer.expires_ms) or longer.original_timestamp != longer.timestamp:
+    renewed_at = _ttl_set_at(later)
+    left_ms = end_ms - milliseconds(renewed_at)
+    if not 0 < _ttl_set_at(version) < renewed_at or left_ms <= 0:
         return False
-    if not is_counter and milliseconds(longer.timestamp) + CLOCK_LAG_MS_MAX < end_ms:
-        return True  # The usual case, for which a large value need not be decoded.
     try:
-        state = decode_state(longer.value or b"")
+        # A write in the last moment may have found the value expired, and created it again.
+        return left_ms > CLOCK_LAG_MS_MAX or decode_state(later.value or b"").expired_ms < end_ms
     except ProtocolError:  # A record may travel without its values.
         return False
-    if state.expired_ms >= end_ms:  # The value has expired, and was created again.
-        return False
-    if 0 < milliseconds(longer.expiry_stamp.timestamp) < end_ms:
-        return True
-    # An expiry removes all entries, so an old entry proves a series of timely renewals, unless a
-    # restore has brought it back. A counter may have become permanent after ``version`` expired.
-    oldest = max(min((longer.timestamp, *state.entry_times())), resets_of(longer).assigned_at)
-    return not is_counter and milliseconds(oldest) < end_ms
+
+
+def _ttl_set_at(version: Sibling) -> int:
+    return max(version.expiry_stamp.timestamp, version.expiry_origin.ttl_set_at)

@@ -4,7 +4,7 @@ A key exists if `visible_values` returns anything. Gets, scans, counts, index qu
 feed, backups and restores all call that function, so they cannot disagree. It applies these rules:
 
 1. A tombstone or an expired sibling is not a value.
-2. The versions of a counter, set or map expire separately, unless their lifetimes overlap
+2. The versions of a counter, set or map expire separately, unless one has renewed the value in time
    (`dynamo_py.causality.renewals`). An expired version contributes no entries, but the entries that
    it has removed stay removed.
 3. A version also counts as expired if another version shows that a node has seen it expire

@@ -27,6 +27,7 @@ from dynamo_py.causality.data_types import (
     encode_state,
     merged_state,
 )
+from dynamo_py.causality.siblings import ExpiryStamp, with_expiry
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import restored_write_id
 from dynamo_py.client.values.codecs import value_of
@@ -79,9 +80,9 @@ def late_addition() -> Record:
 
 
 def half_expired_set() -> Record:
-    """Return a set whose version with ``c`` lives until 101, and one that is created after that."""
-    later = applied(EMPTY, adding(b"a", b"b"), EU, 150, 1000)
-    return later.merge(applied(EMPTY, adding(b"c"), US, 1, 100))
+    """Return a set whose version with ``b`` lives until 1002, and that with ``c`` until 102."""
+    base = applied(EMPTY, adding(b"a"), EU, 1, 100)
+    return applied(base, adding(b"b"), EU, 2, 1000).merge(applied(base, adding(b"c"), US, 3, 99))
 
 
 @pytest.mark.parametrize(("actor", "now_ms"), [(EU, 102), (US, 102), (US, 60)])
@@ -116,29 +117,34 @@ def test_no_way_of_writing_a_set_brings_back_the_members_of_an_expired_version()
     assert decode_state(put).members() == {b"a", b"b"}
 
 
-@pytest.mark.parametrize(("created_ms", "members"), [(100, {b"a", b"b"}), (101, {b"b"})])
-@pytest.mark.parametrize("ttl_ms", [1000, 0])
-def test_the_versions_of_a_set_expire_together_only_if_they_overlap(ttl_ms, created_ms, members):
+@pytest.mark.parametrize(("renewed_ms", "members"), [(100, {b"a", b"b"}), (101, {b"b"})])
+def test_only_a_timely_renewal_extends_a_concurrent_version(renewed_ms, members):
     short = applied(EMPTY, adding(b"a"), EU, 1, 100)
-    record = short.merge(applied(EMPTY, adding(b"b"), US, created_ms, ttl_ms))
+    record = short.merge(applied(EMPTY, adding(b"b"), US, renewed_ms, 1000))
     assert state(record, 500).members() == members
     assert state(applied(record, adding(b"c"), EU, 500), 900).members() == members | {b"c"}
 
 
-def test_a_counter_that_becomes_permanent_does_not_regain_an_expired_version():
-    record = counted(EMPTY, EU, 1).merge(counted(EMPTY, US, 50))
-    assert amount_of(record, 120) == 1
-    assert amount_of(with_new_expiry(record, timestamp_at(120), 0, 120), 500) == 1
+@pytest.mark.parametrize("ttl_ms", [0, 1000])
+def test_a_change_that_only_keeps_a_long_ttl_extends_nothing(ttl_ms):
+    base = applied(EMPTY, adding(b"a"), EU, 1, ttl_ms)
+    record = applied(base, adding(b"brief"), EU, 2, 50).merge(applied(base, adding(b"b"), US, 3))
+    assert state(record, 100).members() == {b"a", b"b"}
+
+
+def test_a_write_that_has_found_the_value_expired_is_no_renewal_despite_its_timestamp():
+    base = applied(EMPTY, adding(b"a"), EU, 1, 100)
+    created = applied(base, adding(b"new"), EU, 101, 1000)
+    (sibling,) = created.siblings
+    lagging = with_expiry(sibling, sibling.expires_ms, ExpiryStamp(timestamp_at(100), False))
+    record = replace(created, siblings=(lagging,)).merge(applied(base, adding(b"b"), US, 2))
+    assert state(record, 200).members() == {b"new"}
 
 
 def test_a_removal_outlives_its_version_but_a_repeated_addition_removes_nothing():
     base = applied(EMPTY, adding(b"gone", b"again"), EU, 1, 100)
-    short = applied(base, Operation(removed={"": (b"gone",)}, added={"": (b"again",)}), US, 2)
-    # Only a restored version has such old entries without renewing the other version.
-    longer = applied(base, adding(b"b"), EU, 3, 1000)
-    restored = replace(longer.siblings[0], write_id=restored_write_id(timestamp_at(1), nonce=1))
-    record = short.merge(replace(longer, siblings=(restored,)))
-    assert len(live_values(record, 200)) == 1
+    short = applied(base, Operation(removed={"": (b"gone",)}, added={"": (b"again",)}), US, 3, 99)
+    record = short.merge(applied(base, adding(b"b"), EU, 2, 1000))
     assert state(record, 100).members() == state(record, 200).members() == {b"again", b"b"}
 
 

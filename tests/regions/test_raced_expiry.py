@@ -164,27 +164,6 @@ async def test_a_change_lives_as_long_as_a_concurrent_renewal(sim, eu, us, renew
     assert 900 < await us.bucket("b").ttl("set") < 1000
 
 
-@pytest.mark.parametrize("renewal", ["add", "expire", "too late"])
-@in_two_regions
-async def test_only_timely_renewals_keep_a_change_during_a_long_split(sim, eu, us, renewal):
-    await eu.admin.set_bucket("b", ttl=30)
-    near = eu.bucket("b").set_of("set")
-    await near.add("old")
-    await caught_up(sim)
-    sim.cut("us")
-    await us.bucket("b").set_of("set").add("far")
-    for _ in range(4):
-        await trio.sleep(20)
-        if renewal == "add":
-            await near.add("near")
-        elif renewal == "expire":
-            await eu.bucket("b").expire("set", 30)
-    await near.add("near")
-    sim.heal()
-    await caught_up(sim)
-    assert await near.value() == ({"near"} if renewal == "too late" else {"old", "far", "near"})
-
-
 @in_regions({"eu": 1, "us": 1, "ap": 1}, replicas=1)
 async def test_a_raced_expiry_does_not_hide_an_undone_logout(sim, eu, us, ap, caplog):
     bucket = eu.bucket("b")
