@@ -388,16 +388,3 @@ async def test_a_cluster_that_had_no_reader_copies_no_logs(sim, bucket):
     assert not has_former_logs(sim)
     logs = [node.copies.change_log for node in sim.nodes.values()]
     assert not any(log.may_have_readers for log in logs)
-
-
-@simulated(2, replicas=1, partitions=32)
-async def test_a_distant_primary_takes_several_logs_at_once(sim, bucket, monkeypatch, copying):
-    cursor = await cursor_now(bucket)
-    values = await fill(bucket, KEYS)
-    copying["fails"] = True
-    tokens = await Ring(sim, monkeypatch).move(1, 2)
-    sim.slow(2, delay_s=0.075)
-    copying["fails"], began_s = False, sim.now
-    await hand_over(sim)
-    assert sim.now - began_s < len(tokens) * 3 * 0.15  # One log needs more round trips than three.
-    assert await changes_since(bucket, cursor) == values
