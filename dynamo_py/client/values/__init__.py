@@ -6,6 +6,6 @@ constraints, stored_forms, plain_classes    bridge the differences between the t
 differences, exact_numbers, unknown_fields  keep a typed bucket from losing data
 defaults, origins, replacements, guesses    tell an edit from a default or a new object
 array_structs                               warns if an update shortens a struct's array
-nesting                                     limits the depth of JSON
+nesting, standard_json                      limit the depth of JSON; write NaN as a string
 pickling                                    sends models to worker processes
 """

@@ -22,6 +22,7 @@ from dynamo_py.client.scans.scanning import BucketScan, count_keys
 from dynamo_py.client.scans.written_queries import written_range, written_where
 from dynamo_py.client.timeouts import DefaultTimeout
 from dynamo_py.client.values.codecs import codec_named
+from dynamo_py.client.values.standard_json import standard_json
 from dynamo_py.errors import UNREADABLE, DynamoError, InvalidRequest
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.runtime.lifetimes import in_parallel
@@ -36,7 +37,6 @@ from dynamo_py.server.http.protocol.exchange import (
 )
 from dynamo_py.server.http.riak.found import RiakValue, found_in
 from dynamo_py.server.http.riak.names import key_of, text_of, view_of
-from dynamo_py.server.http.riak.standard_json import standard_json
 from dynamo_py.server.http.serving.node_api import NodeApi
 from dynamo_py.server.http.serving.parameters import is_true, timeout_s_of, whole_number
 from dynamo_py.wire.client.buckets import BucketProperties

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dynamo_py.server.http.riak.standard_json import standard_json
+from dynamo_py.client.values.standard_json import standard_json
 
 TEXTS = st.lists(st.sampled_from(['"', "\\", "NaN", "-", "Infinity", "I", "é", "\0"])).map("".join)
 DOCUMENTS = st.recursive(

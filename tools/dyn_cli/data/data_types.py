@@ -104,7 +104,7 @@ def _member(argument: str) -> Member:
 
 def bytes_of(value: Any) -> bytes:
     """Format a value for `get`. A set has one member per line, and a map is printed as JSON."""
-    from dynamo_py.server.http.riak.standard_json import standard_json
+    from dynamo_py.client.values.standard_json import standard_json
 
     if isinstance(value, bytes):
         return value

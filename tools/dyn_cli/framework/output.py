@@ -66,8 +66,8 @@ def print_answer(answer: Answer, is_json: bool) -> ExitStatus:
 
 def print_json(document: object) -> None:
     """Print one JSON document on a line of its own."""
+    from dynamo_py.client.values.standard_json import standard_json
     from dynamo_py.runtime.observability.printable import printable_json
-    from dynamo_py.server.http.riak.standard_json import standard_json
 
     text = printable_json(json.dumps(document, ensure_ascii=False))
     print_bytes(standard_json(f"{text}\n".encode()))

@@ -22,6 +22,7 @@ from dynamo_py.causality.visibility import visible_values
 from dynamo_py.client.problems.undone_deletes import log_undone_delete, suspect_kind
 from dynamo_py.client.results import dot_text
 from dynamo_py.client.values.codecs import value_of
+from dynamo_py.client.values.standard_json import standard_json
 from dynamo_py.cluster.maps.buckets import is_last_write_wins
 from dynamo_py.config import BY_FIELD
 from dynamo_py.errors import UNREADABLE
@@ -29,7 +30,6 @@ from dynamo_py.server.http.protocol.exchange import TEXT, HttpRequest, HttpRespo
 from dynamo_py.server.http.protocol.responses import GZIP_TAG, clean, http_date, weights_in
 from dynamo_py.server.http.riak import dates, fields
 from dynamo_py.server.http.riak.conditions import has_conditions, refusal
-from dynamo_py.server.http.riak.standard_json import standard_json
 from dynamo_py.storage.replica.conflicts import shown_key
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
