@@ -91,7 +91,7 @@ class Origins:
     def moves(
         self, written: Any, aliases: Mapping[str, str], known: Any, new: Any
     ) -> Iterator[Move]:
-        """Follow each object from ``known``, the JSON as read, to ``new``, that of ``written``."""
+        """Follow each object from the JSON as read (``known``) to the written JSON (``new``)."""
         targets = Origins(self._leaves, written)._places(new, aliases)
         for number, sources in self._places(known, aliases).items():
             if len(sources) <= PLACES_MAX:
