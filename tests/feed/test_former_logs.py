@@ -388,3 +388,47 @@ async def test_a_cluster_that_had_no_reader_copies_no_logs(sim, bucket):
     assert not has_former_logs(sim)
     logs = [node.copies.change_log for node in sim.nodes.values()]
     assert not any(log.may_have_readers for log in logs)
+
+
+@simulated(2, replicas=1, partitions=32)
+async def test_a_distant_primary_takes_several_logs_at_once(sim, bucket, monkeypatch, copying):
+    cursor = await cursor_now(bucket)
+    values = await fill(bucket, KEYS)
+    copying["fails"] = True
+    tokens = await Ring(sim, monkeypatch).move(1, 2)
+    sim.slow(2, delay_s=0.075)
+    copying["fails"], began_s = False, sim.now
+    await hand_over(sim)
+    assert sim.now - began_s < len(tokens) * 3 * 0.15  # One log needs more round trips than three.
+    assert await changes_since(bucket, cursor) == values
+
+
+@pytest.mark.slow
+@simulated(5, partitions=16)
+async def test_a_proven_outage_is_no_rollback_although_the_witnesses_have_moved(
+    sim, bucket, monkeypatch
+):
+    ring, view = Ring(sim, monkeypatch), sim.nodes[1].view
+    numbers = {node.view.me: k for k, node in sim.nodes.items()}
+    owners = [numbers[owner] for owner in view.ring.owners]
+    first = next(at for at in range(14) if len(set(owners[at : at + 3])) == 3)
+    down, witness, _ = owners[first : first + 3]
+    paused, heir = set(owners).difference(owners[first : first + 3])
+    await fill(bucket, 10)
+    feed = bucket.changes(await cursor_now(bucket))
+    sim.crash(down)
+    sim.pause(paused)
+    await trio.sleep(20)
+    await feed.poll(2)
+    sim.restart(down)
+    sim.resume(paused)
+    await sim.wait_converged()
+    await sim.store.admin.set_replicas(2, force=True)
+    await sim.wait_converged()
+    for token, giver, receiver in ((first, down, heir), (first + 1, witness, paused)):
+        await ring.move(giver, receiver, [token])
+        await hand_over(sim)
+    await sim.store.admin.set_replicas(3)  # The third primary starts an empty log.
+    await sim.wait_converged()
+    values = await fill(bucket, KEYS, "later")
+    assert await changes_since(bucket, feed.cursor) == values

@@ -9,7 +9,7 @@ from dynamo_py import CursorExpired
 from dynamo_py.background.copying.departing_logs import DepartingLogs
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated, until
+from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated
 
 pytestmark = pytest.mark.slow
 
@@ -146,26 +146,6 @@ async def test_a_copied_log_still_reveals_a_rollback(sim, bucket):
     assert (await read_all(bucket, earlier, "g/"))[0] == []
     with pytest.raises(CursorExpired):
         await read_all(bucket, lost, "g/")
-
-
-@simulated(5, partitions=16)
-async def test_a_proven_outage_is_no_rollback_although_the_witnesses_have_moved(sim, bucket):
-    await fill(bucket, 10)
-    feed = bucket.changes(await cursor_now(bucket))
-    sim.crash(1)
-    sim.pause(3)
-    await trio.sleep(20)
-    await feed.poll(2)
-    sim.restart(1)
-    sim.resume(3)
-    await sim.wait_converged()
-    await set_replicas(sim, 2)
-    await sim.store.admin.leave("n5")
-    await until(lambda: 5 not in sim.nodes)
-    await sim.wait_converged()
-    await set_replicas(sim, 3)
-    values = await fill(bucket, KEYS, "later")
-    assert dict((await read_all(bucket, feed.cursor))[0]) == values
 
 
 @pytest.mark.parametrize("counts", [(1,), (1, 3)], ids=str)

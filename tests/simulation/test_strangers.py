@@ -121,6 +121,13 @@ def test_no_deleted_key_returns_if_one_sister_starts_empty_with_a_seed(seed, del
         sim.host(1).config = replace(sim.host(1).config, seeds=(seed_of(sim.host(4).config),))
         sim.restart(1)
         await trio.sleep(60)
+        # A sister stops if a stranger reaches it before it learns of the other machines from n1.
+        for k in (2, 3):
+            if have_stopped(sim, [k]):
+                sim.crash(k)
+                sim.host(k).disk.wipe()
+                sim.host(k).config = replace(sim.host(k).config, seeds=sim.host(1).config.seeds)
+                sim.restart(k)
         await assert_keys_are_current(sim)
 
     Simulation(seed, machines={"a": 3}, partitions=8, forget_after_s=2.0).run(main)

@@ -32,6 +32,7 @@ from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError
 from dynamo_py.net.links.link import OnReply
+from dynamo_py.runtime.lifetimes import background
 from dynamo_py.runtime.loop.signal import Signal
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.subscribers import Subscribers
@@ -41,6 +42,8 @@ from dynamo_py.wire.peer.change_log import LogsTaken, OfferLogs
 
 OFFER_S = 0.25
 """Pause before the logs that a primary has not taken yet are offered again."""
+CONCURRENT_LOGS = 4
+"""Maximum number of logs that a primary takes at once. Each needs several round trips."""
 
 log = get_logger("dynamo_py.copying.former_logs")
 
@@ -199,16 +202,26 @@ class FormerLogs:
 
     async def take(self) -> None:
         """Extend this node's logs with the offered logs, until cancelled."""
-        while True:
-            while self._offers:
-                partition = next(iter(self._offers))
-                source, start = self._offers.pop(partition)
-                try:
-                    own = await self._departing.inherit(partition, source)
-                    self._taken[partition, source] = start, own
-                except DynamoError as error:
-                    log.debug("log not taken", partition=partition, reason=error.message)
-            await self._offered.wait()
+        slots = trio.Semaphore(CONCURRENT_LOGS)
+        async with background() as nursery:
+            while True:
+                while self._offers:
+                    await slots.acquire()
+                    partition = next(iter(self._offers))
+                    source, start = self._offers.pop(partition)
+                    nursery.start_soon(self._take_one, partition, source, start, slots)
+                await self._offered.wait()
+
+    async def _take_one(
+        self, partition: int, source: bytes, start: int, slots: trio.Semaphore
+    ) -> None:
+        try:
+            own = await self._departing.inherit(partition, source)
+            self._taken[partition, source] = start, own
+        except DynamoError as error:
+            log.debug("log not taken", partition=partition, reason=error.message)
+        finally:
+            slots.release()
 
     def _check(self) -> None:
         me = self._view().me
