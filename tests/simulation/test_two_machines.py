@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 import trio
 
+from dynamo_py.client.problems import degraded
 from dynamo_py.config import CoordinatorConfig
 from dynamo_py.errors import Locked
 from dynamo_py.requests.strong.rounds import SKIPPED_S
+from dynamo_py.server.http.protocol.exchange import HttpRequest
+from dynamo_py.server.http.transactions.routes import TransactionRoutes
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.locks import LOCK_PREFIX
 from simulated_feeds import until
@@ -142,10 +147,31 @@ def test_locks_and_transactions_succeed_with_a_warning_if_the_second_machine_is_
         await sim.store.transaction(pay)
         sim.split(sim.numbers_on("a"), sim.numbers_on("b"))
         async with sim.store.lock(keys_decided_on_a(sim, LOCK_PREFIX.decode())[0], ttl=5):
+            assert "result=transaction" not in caplog.text
             await sim.store.transaction(pay)
 
+    degraded._log_once.cache_clear()
     cluster(2, 1).run(main)
     assert WARNING in caplog.text
+    assert "result=transaction" in caplog.text
+
+
+@pytest.mark.parametrize("count", [1, 4])
+def test_an_http_transaction_that_reaches_only_one_machine_is_marked_as_degraded(count):
+    async def main(sim):
+        keys = [{"bucket": BUCKET, "key": key, "value": 1} for key in keys_decided_on_a(sim)]
+
+        async def is_degraded(number):
+            request = HttpRequest("POST", (), {}, {}, json.dumps({"keys": keys[:count]}).encode())
+            response = await TransactionRoutes(sim.nodes[number], None).commit_transaction(request)
+            assert response.status == 204
+            return request.is_degraded
+
+        assert [await is_degraded(number) for number in (1, 2, 3)] == [False] * 3
+        sim.pause(3)
+        assert [await is_degraded(number) for number in (1, 2)] == [True] * 2
+
+    cluster(2, 1).run(main)
 
 
 def test_a_second_machine_is_not_awaited_while_it_is_down_but_after_its_return():

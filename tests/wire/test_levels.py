@@ -12,6 +12,7 @@ from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
 from dynamo_py.runtime.large_values import Segments
 from dynamo_py.wire.client.changes import SweepOffset
+from dynamo_py.wire.client.transactions import DoneDegraded
 from dynamo_py.wire.client.values import Get, Put, Quorum
 from dynamo_py.wire.codec import decode_body, encode_body, encode_request
 from dynamo_py.wire.levels import (
@@ -22,7 +23,7 @@ from dynamo_py.wire.levels import (
     has_same_form_at,
     release_of,
 )
-from dynamo_py.wire.messages import Traced
+from dynamo_py.wire.messages import Done, Traced
 from dynamo_py.wire.peer.change_log import ListChanges, ListedArc
 
 
@@ -39,6 +40,11 @@ def test_an_older_side_gets_a_request_without_its_trace():
     get = Get(b"b\0k", Quorum(), 7)
     traced = Traced("00-1-2-01", *encode_body(get))
     assert encode_body(traced, 0) == encode_body(get, 0)
+
+
+@pytest.mark.parametrize("release", ["0.5", "0.6"])
+def test_an_older_side_learns_only_that_a_degraded_commit_has_succeeded(release):
+    assert encode_body(DoneDegraded(), RELEASES.index(release)) == encode_body(Done())
 
 
 def test_a_range_of_partitions_is_not_sent_to_a_node_that_would_ignore_it():

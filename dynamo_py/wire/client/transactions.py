@@ -14,6 +14,7 @@ from dynamo_py.wire.messages import (
     NodeId,
     Request,
     Span,
+    message,
     request,
 )
 from dynamo_py.wire.rights import WRITE, Need, Scopes
@@ -78,6 +79,8 @@ class Commit(Request[Done], frozen=True):
     If a key has changed since it was read, the request fails with `ConditionFailed`, and the fact
     ``part`` is that key's index in ``parts``. If another transaction has locked the key, the
     failure also has the fact ``is_held``, and the same parts may succeed later.
+
+    From level 6 on, the reply to a successful commit can also be `DoneDegraded`.
     """
 
     parts: list[CommitPart]
@@ -113,6 +116,15 @@ class Commit(Request[Done], frozen=True):
     def upload_bytes(self) -> int:
         """The total size of the new values and their named fields."""
         return sum(part.size_bytes for part in self.parts)
+
+
+@message(245, since=6)
+class DoneDegraded(Done, frozen=True):
+    """The reply to a `Commit` whose writes may be on only one of two machines.
+
+    The transaction has committed, but the loss of that machine's disk can undo it. A receiver of an
+    earlier level gets `Done` instead.
+    """
 
 
 def in_commit_order(parts: list[CommitPart]) -> list[CommitPart]:

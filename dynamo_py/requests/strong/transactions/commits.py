@@ -46,7 +46,7 @@ from dynamo_py.requests.strong.transactions.plan import (
 from dynamo_py.requests.strong.transactions.single_node import SingleNodeCommits
 from dynamo_py.requests.strong.transactions.steps import StepRunner
 from dynamo_py.storage.replica.replica import Replica
-from dynamo_py.wire.client.transactions import Commit
+from dynamo_py.wire.client.transactions import Commit, DoneDegraded
 from dynamo_py.wire.client.values import repeated
 from dynamo_py.wire.levels import LEVEL_WITH_CHECKS
 from dynamo_py.wire.messages import Done, Message
@@ -130,13 +130,16 @@ class CommitCoordinator:
             if foreseen := foreseen_conflict(commit, record):
                 raise copy(foreseen)
         self._running[commit.write_id] += 1
+        # A concurrent commit's step counts too. It shows that the same machine is unresponsive.
+        degraded_count = self._steps.degraded_count
         try:
             await self._run(commit, plan, deadline)
         finally:
             self._running[commit.write_id] -= 1
             if not self._running[commit.write_id]:
                 del self._running[commit.write_id]
-        return Done()
+        is_degraded = plan.decision.writes and self._steps.degraded_count > degraded_count
+        return DoneDegraded() if is_degraded else Done()
 
     async def _passes_without_holds(self, commit: Commit, deadline: float) -> bool:
         """Return whether a read-only commit's conditions all held between two rounds of checks.

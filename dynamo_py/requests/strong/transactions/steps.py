@@ -28,6 +28,8 @@ class StepRunner:
         """``after_cut`` waits while this node delays its replies for a cut."""
         self._after_cut = after_cut
         self._coordinator = coordinator
+        self.degraded_count = 0
+        """The number of calls of `run` whose step has reached only one of two machines."""
 
     async def run(self, step: CommitStep, deadline: float) -> None:
         """Run one step, or raise its error."""
@@ -36,7 +38,8 @@ class StepRunner:
         # yet to take its snapshot.
         await self._after_cut()
         try:
-            await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
+            reply = await self._coordinator.carry_out(step, deadline=deadline, is_local=True)
+            self.degraded_count += isinstance(reply, Stored) and reply.degraded
         except ConditionFailed:
             if step.kind != "apply":
                 raise

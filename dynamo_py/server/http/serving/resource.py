@@ -33,6 +33,7 @@ from dynamo_py.server.http.serving.node_api import NodeApi
 from dynamo_py.server.http.serving.parameters import read_quorum, timeout_s_of, write_quorum
 from dynamo_py.wire.client.buckets import KeyCounts
 from dynamo_py.wire.client.regions import ConfirmEverywhere
+from dynamo_py.wire.client.transactions import DoneDegraded
 from dynamo_py.wire.client.values import Fetched, Get, Put, ScanPage, Stored
 from dynamo_py.wire.messages import Done, Message, changes_state
 
@@ -145,6 +146,8 @@ class Resource:
             self.report_degraded(request, result, message.key)
         elif isinstance(answer, ScanPage | KeyCounts):
             request.is_degraded |= is_degraded(answer)
+        elif isinstance(answer, DoneDegraded):
+            request.is_degraded = True  # `Writes.commit` logs it.
         return expected(kind, answer, message)
 
     def report_degraded(self, request: HttpRequest, result: str, key: bytes) -> None:
