@@ -6,10 +6,12 @@ from dataclasses import dataclass, make_dataclass
 
 import msgspec
 import pytest
+import trio
 
 from dynamo_py.causality.field_times import REMOVED_FIELDS_MAX
-from dynamo_py.client.updates.by_field import guesses, merges
+from dynamo_py.client.updates.by_field import guesses, merges, puts
 from dynamo_py.testing import Simulation
+from simulated_regions import eventually
 
 pydantic = pytest.importorskip("pydantic", minversion="2")
 attrs = pytest.importorskip("attrs")
@@ -18,6 +20,7 @@ attrs = pytest.importorskip("attrs")
 @pytest.fixture(autouse=True)
 def no_earlier_warnings():
     guesses._warn_once.cache_clear()
+    guesses._defaults_warning.cache_clear()
 
 
 def run(main):
@@ -132,3 +135,66 @@ def test_many_removals_alone_cause_no_warning(caplog):
 
     run(main)
     assert "removed fields" not in caplog.text
+
+
+@dataclass
+class Task:
+    title: str
+    due: str = ""
+    owner: str = ""
+
+
+@pytest.mark.parametrize(
+    ("before", "value", "fields"),
+    [
+        (Task("a", due="Friday"), Task("b", owner="Bo"), ["due"]),
+        (Task("a", due="Friday"), Task("b", due="Monday"), []),
+        (Task("a"), Task("b"), []),
+        (None, Task("b"), []),
+    ],
+)
+def test_a_put_without_a_context_warns_once_if_a_default_replaces_a_content(
+    before, value, fields, caplog
+):
+    async def main(store):
+        tasks = store.bucket("b", model=Task, resolver="fields")
+        for key in "kl":
+            await tasks.overwrite(key, before or Task("deleted", due="Friday"))
+            if before is None:
+                await tasks.delete(key)
+            await tasks.put(key, value)
+            assert (await tasks.get(key)).one() == value
+
+    run(main)
+    assert [each.facts["fields"] for each in caplog.records if "default" in each.message] == fields
+
+
+def test_the_defaults_of_a_creation_lose_against_a_value_that_its_coordinator_has_missed(
+    monkeypatch,
+):
+    async def main(sim):
+        tasks = sim.store.bucket("b", model=Task, resolver="fields")
+        await tasks.overwrite("k", Task("a", due="Friday"))
+        primaries = [int(name[1:]) for name in (await sim.store.admin.explain("b", "k")).primaries]
+        baseline_of_creation = puts._baseline_of_creation
+
+        async def read_and_lose_primaries(key):
+            baseline = await baseline_of_creation(key)
+            for number in primaries:
+                sim.crash(number)
+            await trio.sleep(10)
+            return baseline
+
+        monkeypatch.setattr(puts, "_baseline_of_creation", read_and_lose_primaries)
+        await tasks.put("k", Task("b", owner="Bo"), if_absent=True, timeout=30)
+        for number in primaries:
+            sim.restart(number)
+        await sim.wait_converged()
+
+        async def has_both():
+            return (await tasks.get("k")).one().owner
+
+        await eventually(has_both)
+        assert (await tasks.get("k")).one() == Task("b", due="Friday", owner="Bo")
+
+    Simulation(seed=1, nodes=5, partitions=8).run(main)
