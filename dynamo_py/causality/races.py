@@ -6,13 +6,18 @@ A record does not keep enough history to resolve these races, so readers only wa
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import permutations
 
 from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
-from dynamo_py.causality.data_types import data_type_of
+from dynamo_py.causality.data_types import data_type_of, decode_state
 from dynamo_py.causality.field_times import times_of
-from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds, timestamp_at
+from dynamo_py.causality.renewals import CLOCK_LAG_MS_MAX, ttl_set_at
+from dynamo_py.causality.resets import resets_of
 from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling
-from dynamo_py.causality.write_ids import original_timestamp_of
+from dynamo_py.causality.visibility import live_values
+from dynamo_py.causality.write_ids import CHANGE, original_timestamp_of
+from dynamo_py.errors import ProtocolError
 
 
 def has_restore_raced(record: Record) -> bool:
@@ -44,17 +49,111 @@ def has_restore_raced(record: Record) -> bool:
     )
 
 
-def has_expiry_raced(record: Record, now_ms: int) -> bool:
-    """Return whether an edit may expire too early, or has expired while its key lives on."""
+def has_expiry_raced(record: Record, now_ms: int, is_last_write_wins: bool = False) -> bool:
+    """Return whether concurrent writes may make contents expire too early or too late."""
     siblings = record.siblings
-    if len(siblings) < 2 or not any(s.expires_ms and type(s) is not Sibling for s in siblings):
+    if any(map(data_type_of, siblings)):
+        alive = live_values(record, now_ms)
+        return has_outlived_version(record, alive) or has_missed_shorter_ttl(alive)
+    if len(siblings) < 2 or not any(each.expires_ms for each in siblings):
         return False
     values = record.values(0)  # At time 0, no value has expired.
-    if len(values) < 2 or any(map(data_type_of, values)):
+    if len(values) < 2:
         return False
     if any(TIMES_FIELD in each.value_fields for each in values):
         return _has_expired_edit(values, now_ms)
-    return _has_cancelled_expire(values)
+    # An update replaces all values that it has read, so it has missed every older sibling.
+    first = len(values) - 1 if is_last_write_wins else 1
+    return any(
+        _has_missed_expiry(missed, values[place], now_ms, is_last_write_wins)
+        for place in range(first, len(values))
+        if values[place].write_id.endswith(CHANGE) or type(values[place]) is not Sibling
+        for missed in values[:place]
+    )
+
+
+def has_stamp_ahead(record: Record, now_ms: int) -> bool:
+    """Return whether an `expire` from a clock that was ahead would override unseen later ones.
+
+    A ``now_ms`` of 0 means that the time is unknown.
+    """
+    if not now_ms or record.vector.number:  # Consensus orders the changes of a strong key.
+        return False
+    for sibling in record.siblings:
+        timestamp, is_change = sibling.expiry_stamp
+        at_ms = milliseconds(timestamp)
+        # A correct clock's stamp is ahead too if it was raised above such a stamp. It then has a
+        # counter, and after a large jump, its expiry time lies before it.
+        is_raised = timestamp > timestamp_at(at_ms) and sibling.expires_ms <= at_ms
+        if is_change and at_ms > now_ms + AHEAD_MS_MAX and not is_raised:
+            return True
+    return False
+
+
+def has_missed_shorter_ttl(alive: Sequence[Sibling]) -> bool:
+    """Return whether a CRDT's version has kept a TTL that a concurrent write has shortened."""
+    versions = [each for each in alive if data_type_of(each)]
+    if len(versions) < 2 or all(map(_is_window, versions)):
+        return False
+    return any(
+        ttl_set_at(edit) < min(edit.timestamp, ttl_set_at(other))
+        and other.expires_ms
+        and edit.is_value_at(other.expires_ms + CLOCK_LAG_MS_MAX)
+        for edit, other in permutations(versions, 2)
+    )
+
+
+def has_outlived_version(record: Record, alive: Sequence[Sibling]) -> bool:
+    """Return whether a CRDT has lived through the expiry of one of its versions.
+
+    ``alive`` holds the `live_values` of ``record``. On a single replica, a value expires as a
+    whole. So either contents have vanished with that version, or the others should be gone too.
+    """
+    versions = [each for each in alive if data_type_of(each)]
+    if any(resets_of(each).has_outlived for each in versions):
+        return True
+    others = [each for each in record.siblings if data_type_of(each)]
+    if not versions or len({each.expires_ms for each in others}) < 2:
+        return False
+    # Two regions may start a counter's time window at slightly different times.
+    if all(map(_is_window, others)):
+        return False
+    try:
+        states = [decode_state(each.value or b"") for each in versions]
+    except ProtocolError:  # A record may travel without its values.
+        return False
+    write_ids = {each.write_id for each in versions}
+    ends_ms = [each.expires_ms for each in others if each.write_id not in write_ids]
+    end_ms = max(ends_ms + [state.expired_ms for state in states])
+    return any(
+        0 < milliseconds(resets_of(version).of(actor).series) < end_ms
+        for version, state in zip(versions, states, strict=True)
+        if state.expired_ms < end_ms  # Otherwise, it has expired too, and was created again.
+        for actor, part in state.parts.items()
+        if part.has_entries
+    )
+
+
+def _is_window(version: Sibling) -> bool:
+    """Return whether ``version`` is a counter that still has the TTL of its first addition."""
+    is_changed = version.expiry_stamp.is_change or version.expiry_origin.ttl_set_at
+    return data_type_of(version) == "counter" and version.expires_ms > 0 and not is_changed
+
+
+def _has_missed_expiry(
+    missed: Sibling, write: Sibling, now_ms: int, is_last_write_wins: bool
+) -> bool:
+    """Return whether the expiry time of ``write`` may be wrong, because of the older sibling."""
+    if missed.expires_ms == write.expires_ms:
+        return False
+    has_one_expired = missed.is_value_at(now_ms) != write.is_value_at(now_ms)
+    origin = write.expiry_origin
+    if origin.write_id != write.write_id:  # Only an edit has another write as its origin.
+        # Edits that restart the bucket's TTL always differ a little.
+        return has_one_expired or origin.ttl_set_at != write.timestamp
+    # An update with its own TTL would have kept the contents of another update alive.
+    are_updates = missed.write_id.endswith(CHANGE) and write.write_id.endswith(CHANGE)
+    return has_one_expired and are_updates and not is_last_write_wins
 
 
 def _has_expired_edit(values: Sequence[Sibling], now_ms: int) -> bool:
@@ -66,16 +165,3 @@ def _has_expired_edit(values: Sequence[Sibling], now_ms: int) -> bool:
         return False
     # Nothing is missing if a later write has replaced every field.
     return times_of(newest, ()).absent < expired[-1].timestamp
-
-
-def _has_cancelled_expire(values: Sequence[Sibling]) -> bool:
-    """Return whether an unrelated write came between an `expire` and an edit that has its stamp."""
-    writes = [(each.timestamp, each.expiry_origin.write_id) for each in values]
-    for edit, (edited_at, origin) in zip(values, writes, strict=True):
-        stamp = edit.expiry_stamp
-        # Only an edit has another write as its origin.
-        if origin == edit.write_id or not (edit.expires_ms and stamp.is_change and stamp.timestamp):
-            continue
-        if any(stamp.timestamp < at < edited_at and other != origin for at, other in writes):
-            return True
-    return False

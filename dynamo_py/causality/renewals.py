@@ -27,7 +27,7 @@ def renewed(siblings: tuple[Sibling, ...]) -> tuple[Sibling, ...]:
         return siblings
     # Start with the last renewal, so that it can pass through the versions in between.
     done: list[Sibling] = []
-    for version in sorted(versions, key=_ttl_set_at, reverse=True):
+    for version in sorted(versions, key=ttl_set_at, reverse=True):
         renewal = next((each for each in done if _renews(each, version)), version)
         done.append(replace(version, expires_ms=renewal.expires_ms))
     by_dot = {each.dot: each for each in done}
@@ -43,9 +43,9 @@ def _renews(later: Sibling, version: Sibling) -> bool:
     is_restored = later.original_timestamp != later.timestamp
     if not is_longer or is_restored or data_type_of(later) != data_type:
         return False
-    renewed_at = _ttl_set_at(later)
+    renewed_at = ttl_set_at(later)
     left_ms = end_ms - milliseconds(renewed_at)
-    if not 0 < _ttl_set_at(version) < renewed_at or left_ms <= 0:
+    if not 0 < ttl_set_at(version) < renewed_at or left_ms <= 0:
         return False
     try:
         # A write in the last moment may have found the value expired, and created it again.
@@ -54,5 +54,6 @@ def _renews(later: Sibling, version: Sibling) -> bool:
         return False
 
 
-def _ttl_set_at(version: Sibling) -> int:
+def ttl_set_at(version: Sibling) -> int:
+    """Return the timestamp of the call that has given a CRDT's version its expiry time."""
     return max(version.expiry_stamp.timestamp, version.expiry_origin.ttl_set_at)

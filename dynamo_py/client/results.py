@@ -14,11 +14,11 @@ from dynamo_py.causality import Sibling as RecordSibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
 from dynamo_py.causality.field_changes import split_context
 from dynamo_py.causality.hlc import milliseconds
-from dynamo_py.causality.races import has_expiry_raced, has_restore_raced
+from dynamo_py.causality.races import has_expiry_raced, has_restore_raced, has_stamp_ahead
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.client.foreign_names import RESULT_SUGGESTIONS, answers
-from dynamo_py.client.problems.undone_deletes import check_for_undone_delete
+from dynamo_py.client.problems.undone_deletes import check_for_undone_delete, log_undone_delete
 from dynamo_py.client.values.codecs import value_of
 from dynamo_py.errors import InvalidRequest, SiblingsFound
 from dynamo_py.value_types import Untyped, V_co
@@ -301,7 +301,9 @@ def fetched(
             siblings += (Sibling(decoded, written_s, dot_text(value.dot), "", ttl),)
     chosen, are_equal = None, False
     if len(siblings) < len(values) or (has_siblings and not is_last_write_wins):
-        check_for_undone_delete(key, record, now_ms)
+        check_for_undone_delete(key, record, now_ms, is_last_write_wins)
+    elif values and type(values[0]) is SiblingWithFields and has_stamp_ahead(record, now_ms):
+        log_undone_delete(key, "clock", now_ms)
     if len(siblings) < len(values):  # The other values are CRDTs.
         siblings += _merged_by_type(values, now_ms)
     elif is_last_write_wins:
@@ -309,9 +311,11 @@ def fetched(
         visible = visible_values(record, now_ms, True) if has_siblings else values
         chosen = (siblings[values.index(visible[0])],) if visible else ()
         is_update = has_siblings and visible and visible[0].write_id.endswith(CHANGE)
-        has_raced = has_siblings and (has_restore_raced(record) or has_expiry_raced(record, now_ms))
+        has_raced = has_siblings and (
+            has_restore_raced(record) or has_expiry_raced(record, now_ms, is_last_write_wins)
+        )
         if is_update or has_raced:
-            check_for_undone_delete(key, record, now_ms)
+            check_for_undone_delete(key, record, now_ms, is_last_write_wins)
     elif len(siblings) > 1:
         are_equal = _are_equal(values, siblings, are_same)
     elif not values and record.vector.number:

@@ -180,3 +180,27 @@ async def test_a_raced_expiry_does_not_hide_an_undone_logout(sim, eu, us, ap, ca
     await caught_up(sim)
     assert not await warns(bucket, "session", caplog)
     assert undone_deletes.UNDONE_DELETE in caplog.text
+
+
+@in_two_regions
+async def test_readers_warn_of_a_set_that_has_outlived_a_change(sim, eu, us, caplog):
+    await eu.admin.set_bucket("b", ttl=30)
+    near, far = eu.bucket("b"), us.bucket("b")
+    await near.set_of("busy").add(0)
+    await near.set_of("idle").add(0)
+    await caught_up(sim)
+    sim.cut("us")
+    await far.set_of("busy").add(10)
+    await far.set_of("idle").add(10)
+    for member in (1, 2):
+        await trio.sleep(20)
+        await near.set_of("busy").add(member)
+    await near.set_of("idle").add(1)
+    sim.heal()
+    await caught_up(sim)
+    for key, members in (("busy", {0, 1, 2, 3}), ("idle", {1, 3})):
+        await near.set_of(key).add(3)
+        caplog.clear()
+        undone_deletes._logged.clear()
+        assert await near.set_of(key).value() == members
+        assert (undone_deletes.RACED_EXPIRY in caplog.text) == (key == "busy")

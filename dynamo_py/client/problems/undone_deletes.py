@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo_py.causality import Record, Sibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
-from dynamo_py.causality.races import has_expiry_raced, has_restore_raced
+from dynamo_py.causality.races import has_expiry_raced, has_restore_raced, has_stamp_ahead
 from dynamo_py.causality.resets import merged_resets
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE
@@ -17,18 +17,25 @@ UNDONE_DELETE = (
     " contents or lack restored ones: check it, or delete it and write or restore it again"
 )
 RACED_EXPIRY = (
-    "a key has concurrent writes, and one of them may expire too early or has already expired:"
-    " check the value, and write it again with the intended ttl"
+    "a key had concurrent writes with different expiry times, so contents may expire too early or"
+    " too late: check the value, delete the key, and write it again with the intended ttl"
 )
+STAMP_AHEAD = (
+    "a key's expiry time was set by a clock that was ahead, and may have overridden a later call:"
+    " check its ttl, and call expire again if it is wrong"
+)
+_MESSAGES = {"expiry": RACED_EXPIRY, "clock": STAMP_AHEAD}
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")
 _logged: dict[str, int] = {}
 """The interval of the latest line for each kind of value."""
 
 
-def check_for_undone_delete(key: str | bytes, record: Record, now_ms: int) -> None:
+def check_for_undone_delete(
+    key: str | bytes, record: Record, now_ms: int, is_last_write_wins: bool = False
+) -> None:
     """Log a warning if the values of ``record`` are suspect."""
-    if kind := suspect_kind(record, now_ms):
+    if kind := suspect_kind(record, now_ms, is_last_write_wins):
         log_undone_delete(key, kind, now_ms)
 
 
@@ -41,11 +48,11 @@ def log_undone_delete(key: str | bytes, kind: str, now_ms: int) -> None:
 
 def warn_of_undone_delete(key: str | bytes, kind: str) -> None:
     """Warn about ``key``, for which `suspect_kind` has returned ``kind``."""
-    log.warning(RACED_EXPIRY if kind == "expiry" else UNDONE_DELETE, key=key, kind=kind)
+    log.warning(_MESSAGES.get(kind, UNDONE_DELETE), key=key, kind=kind)
 
 
-def suspect_kind(record: Record, now_ms: int) -> str:
-    """Return "restore", "expiry", "update" or a CRDT's data type for a suspect value, or ""."""
+def suspect_kind(record: Record, now_ms: int, is_last_write_wins: bool = False) -> str:
+    """Return "restore", "expiry", "clock", "update" or a data type for a suspect value, or ""."""
     if len(record.siblings) == 1 and type(record.siblings[0]) is Sibling:  # The usual case.
         return ""
     if has_restore_raced(record):
@@ -53,7 +60,9 @@ def suspect_kind(record: Record, now_ms: int) -> str:
     # An undone delete comes first, because the advice for a raced expiry would keep its contents.
     if kind := _undeleted_kind(record, now_ms):
         return kind
-    return "expiry" if has_expiry_raced(record, now_ms) else ""
+    if has_expiry_raced(record, now_ms, is_last_write_wins):
+        return "expiry"
+    return "clock" if has_stamp_ahead(record, now_ms) else ""
 
 
 def _undeleted_kind(record: Record, now_ms: int) -> str:

@@ -27,6 +27,7 @@ from dynamo_py.causality.data_types import (
     merged_state,
 )
 from dynamo_py.causality.excerpts import excerpt_for, with_excerpt
+from dynamo_py.causality.races import has_missed_shorter_ttl, has_outlived_version
 from dynamo_py.causality.removals import removals_by
 from dynamo_py.causality.resets import Resets, is_tracked, merged_resets, reconciled
 from dynamo_py.causality.siblings import NEVER_EXPIRES
@@ -97,6 +98,11 @@ class TypeDraft:
         """The deletes that the value has taken into account."""
         if not alive and self.resets.has_raced:  # The suspect value has expired.
             self.resets = msgspec.structs.replace(self.resets, has_raced=False)
+        self._has_missed_shorter_ttl = len(alive) > 1 and has_missed_shorter_ttl(alive)
+        if len(held.siblings) > 1 or not alive:
+            # The change replaces the versions that show the race, so it must store the fact.
+            has_outlived = has_outlived_version(held, alive)
+            self.resets = msgspec.structs.replace(self.resets, has_outlived=has_outlived)
         # A change at or before the actor's reset would count as deleted.
         self._changed_at = max(self._changed_at, self.resets.of(actor).at)
         if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
@@ -153,6 +159,10 @@ class TypeDraft:
         self.expires_ms = _expiry_after(
             self._expiries_ms, self.data_type, expires_ms, has_default_ttl=has_default_ttl
         )
+        if self._has_missed_shorter_ttl and len(self._expiries_ms) > 1:
+            longest_ms = _expiry_after(self._expiries_ms, self.data_type, 0, has_default_ttl=False)
+            if self.expires_ms == longest_ms and expires_ms != ENDS_EXPIRY:
+                self.resets = msgspec.structs.replace(self.resets, has_outlived=True)
         self._expiries_ms = [self.expires_ms]
 
     @property
@@ -162,8 +172,10 @@ class TypeDraft:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether `amount` may include deleted additions, or lack restored ones."""
-        return self.data_type == COUNTER and self.resets.is_suspect(self._whole)
+        """Whether `amount` may be wrong after a race with a delete, a restore or an expiry."""
+        if self.data_type != COUNTER:
+            return False
+        return self.resets.has_outlived or self.resets.is_suspect(self._whole)
 
     @property
     def latest_change(self) -> LatestChange:

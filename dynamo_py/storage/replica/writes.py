@@ -184,7 +184,7 @@ class ChangeGroup(msgspec.Struct, gc=False):
     last_id: bytes = b""
     """The id of the write to which `Written.context` belongs."""
     is_suspect: bool = False
-    """Whether the amounts may include deleted additions, or lack restored ones."""
+    """Whether the amounts may be wrong after a race with a delete, a restore or an expiry."""
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):

@@ -83,7 +83,7 @@ class RiakObject:
         """``stored`` is the key's encoded record, or None if there is no record."""
         record = Record() if stored is None else decode_record(stored)
         siblings = visible_values(record, now_ms, is_last_write_wins(properties))
-        self.suspect_kind = suspect_kind(record, now_ms)
+        self.suspect_kind = suspect_kind(record, now_ms, is_last_write_wins(properties))
         """The kind of value if a race may have made it wrong, and otherwise an empty string."""
         self.expires = any(sibling.expires_ms for sibling in record.siblings)
         """Whether a sibling has an expiry time, so that the visible values depend on ``now_ms``."""
