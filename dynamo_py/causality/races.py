@@ -36,6 +36,13 @@ def has_restore_raced(record: Record) -> bool:
             written = [each.timestamp for each in plain]
             if min(written) < timestamp_of(attempt) < max(written):
                 return True
+    if record.may_have_evicted_since(min(each.timestamp for each in plain)):
+        # The restore may be among the evicted attempts, but its updates still have it as origin.
+        newest = max(plain, key=lambda each: each.timestamp)
+        origin = newest.expiry_origin.write_id
+        is_updated = origin != newest.write_id and original_timestamp_of(origin)
+        if is_updated and any(origin not in each.expiry_origin.write_ids for each in plain):
+            return True
     # Siblings that were restored together count as one write.
     has_third = len({each.original_timestamp for each in record.siblings}) > 2
     superseded_at = timestamp_of(record.superseded[-1]) if record.superseded else 0
