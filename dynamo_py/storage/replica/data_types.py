@@ -94,15 +94,9 @@ class TypeDraft:
         self._expiries_ms = [sibling.expires_ms for sibling in alive]
         self.expires_ms = NEVER_EXPIRES
         """The expiry time after the last change."""
-        self.resets = merged_resets(held.siblings)
+        self.resets = _resets_for_change(held, alive)
         """The deletes that the value has taken into account."""
-        if not alive and self.resets.has_raced:  # The suspect value has expired.
-            self.resets = msgspec.structs.replace(self.resets, has_raced=False)
         self._has_missed_shorter_ttl = len(alive) > 1 and has_missed_shorter_ttl(alive)
-        if len(held.siblings) > 1 or not alive:
-            # The change replaces the versions that show the race, so it must store the fact.
-            has_outlived = has_outlived_version(held, alive)
-            self.resets = msgspec.structs.replace(self.resets, has_outlived=has_outlived)
         # A change at or before the actor's reset would count as deleted.
         self._changed_at = max(self._changed_at, self.resets.of(actor).at)
         if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
@@ -192,6 +186,17 @@ class TypeDraft:
         if self._excerpt is self._whole:
             return self._encode(self._state)
         return self._encode(with_excerpt(self._whole, self._excerpt, self._state))
+
+
+def _resets_for_change(held: Record, alive: Sequence[Sibling]) -> Resets:
+    """Return the resets for a change that replaces all versions. ``alive`` are the live ones."""
+    resets = merged_resets(held.siblings)
+    if not alive:  # A suspect value has expired.
+        return msgspec.structs.replace(resets, has_raced=False, has_outlived=False)
+    if len(held.siblings) == 1:
+        return resets
+    # Afterwards, readers can no longer tell from the versions.
+    return msgspec.structs.replace(resets, has_outlived=has_outlived_version(held, alive))
 
 
 def _valid_among(changes: Sequence[bytes]) -> list[Operation]:
