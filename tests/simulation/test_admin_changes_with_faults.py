@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.client.bucket import Store
+from dynamo_py.client.transport.retries import Retrier
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import DeadlineExceeded, QuorumNotMet, WrongState
 from dynamo_py.server.access import authentication
@@ -498,6 +499,26 @@ def test_a_node_that_hangs_just_after_the_probe_does_not_replay_a_change(lead_s)
                 sim.resume(hung)
                 await trio.sleep(1)
                 assert not sim.nodes[other].view.buckets.properties_of("b").ttl_ms
+
+    secure().run(main)
+
+
+@pytest.mark.parametrize("kind", ["grant", "bucket"])
+def test_a_client_warns_if_a_node_hangs_between_its_probe_and_its_change(kind, caplog, monkeypatch):
+    first, _ = CONTRARY_CHANGES[kind]
+    ask_first = Retrier._ask_first
+
+    async def main(sim):
+        async def hang_after_probe(self, address, *arguments):
+            await ask_first(self, address, *arguments)
+            if not any(host.is_paused for host in sim.hosts):
+                sim.pause(next(k for k in sim.nodes if address.startswith(f"n{k}")))
+
+        await add_reader(sim)
+        assert "earlier attempt" not in caplog.text
+        monkeypatch.setattr(Retrier, "_ask_first", hang_after_probe)
+        await first(sim.store.admin)
+        assert caplog.text.count("earlier attempt may still undo") == 1
 
     secure().run(main)
 

@@ -18,3 +18,12 @@ def log_race(event: str, call: str, bucket: str, now_s: float) -> None:
 @lru_cache(maxsize=LINES_MAX)
 def _log_once(event: str, call: str, bucket: str, _interval: float) -> None:
     log.warning(event, call=call, bucket=bucket)
+
+
+def log_repeated_change(request: str) -> None:
+    """Warn that an administrative ``request`` has succeeded after an attempt of unknown outcome."""
+    log.warning(
+        "an administrative change succeeded on a retry, and its earlier attempt may still undo a"
+        " later change: check the result once all nodes respond",
+        request=request,
+    )

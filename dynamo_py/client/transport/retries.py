@@ -10,7 +10,7 @@ import math
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 
-from dynamo_py.client.problems.races import log_race
+from dynamo_py.client.problems.races import log_race, log_repeated_change
 from dynamo_py.client.routing.attempts import (
     are_final,
     as_attempt,
@@ -45,7 +45,7 @@ from dynamo_py.wire.client.values import AskRoom, Get, OverwriteMany, Put
 from dynamo_py.wire.client.vitals import ReportProblems
 from dynamo_py.wire.key_requests import BULK
 from dynamo_py.wire.keys import SEPARATOR
-from dynamo_py.wire.messages import DECLARED, Message
+from dynamo_py.wire.messages import DECLARED, Message, changes_state
 from dynamo_py.wire.reasons.compat import has_cause, is_unknown_message, lacks_everywhere
 from dynamo_py.wire.reasons.kinds import BUSY_LINK, Cause
 
@@ -242,6 +242,8 @@ class Retrier:
                 failure = error
             else:
                 self._router.answered(address)
+                if unknown_attempts and _may_undo_later_change(message):
+                    log_repeated_change(type(message).__name__)
                 return reply
 
     def _note_outcome(
@@ -414,6 +416,11 @@ def _is_for_arbiter(message: Message) -> bool:
     if isinstance(message, Get | Put):
         return message.needs_arbiter or (isinstance(message, Put) and bool(message.data_type))
     return DECLARED[type(message)].delivery.has_rounds
+
+
+def _may_undo_later_change(message: Message) -> bool:
+    """Return whether a node could not recognize a late attempt, for lack of a write id."""
+    return DECLARED[type(message)].delivery.is_probed and changes_state(message)
 
 
 def _is_too_old(error: DynamoError, message: Message) -> bool:
