@@ -12,9 +12,8 @@ import trio
 
 from dynamo_py import InvalidRequest, Overloaded
 from dynamo_py.backup.cuts import held_cut
-from dynamo_py.causality import decode_record
 from dynamo_py.client.arguments import access_of
-from dynamo_py.client.scans.whole_buckets import MAJORITY, RecordPages
+from dynamo_py.client.scans.whole_buckets import MAJORITY
 from dynamo_py.requests.cuts.gate import BURST_S, PAUSE_S_MAX, USER_SHARE, ReplyGate
 from dynamo_py.requests.cuts.requests import USER_CUTS_MAX
 from dynamo_py.requests.strong.proposals import Proposals
@@ -22,11 +21,12 @@ from dynamo_py.runtime.lifetimes import background
 from dynamo_py.storage.replica import snapshots
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.machines import encryption
-from dynamo_py.wire.client.changes import FeedPosition, ReadChanges
+from dynamo_py.wire.client.changes import ReadChanges
 from dynamo_py.wire.client.cuts import LEASE_S, ReleaseCut, TakeCut
 from dynamo_py.wire.client.values import Scan
 from dynamo_py.wire.levels import LEVEL_WITH_CUTS
 from dynamo_py.wire.peer.snapshots import TakeSnapshot
+from simulated_cuts import ask, cut_of, scan, sweep
 
 EVERYTHING = TakeCut((b"",))
 
@@ -51,47 +51,8 @@ def simulated(nodes=3, **settings):
     return decorate
 
 
-def cut_of(sim, prefix=b"", wait_s=10):
-    return held_cut(sim.store.low_level.requests, [prefix], wait_s=wait_s)
-
-
-def ask(sim, message):
-    return sim.store.low_level.requests.ask(message, timeout_s=5)
-
-
 def metric(sim, name):
     return max(node.metrics()[name] for node in sim.nodes.values())
-
-
-def decoded(keys, records, now_ms):
-    for key, record in zip(keys, records, strict=True):
-        values = decode_record(record).values(now_ms) if record else ()
-        yield key.partition(b"\0")[2].decode(), max((int(v.value) for v in values), default=None)
-
-
-async def scan(sim, cut, prefix=b""):
-    """Return the values of all keys, and whether they are from the cut."""
-    requests, found = sim.store.low_level.requests, {}
-    pages = RecordPages(requests, wait_s=30, cut=cut, is_background=False)
-    for partition in range(requests.partitions):
-        start = b""
-        while start is not None:
-            page = await pages.read(partition, prefix, start)
-            found.update(decoded(page.keys, page.records, page.now_ms))
-            start = page.next_start
-    return found, pages.is_cut
-
-
-async def sweep(sim, cut, position=None):
-    """Like `scan`, but for the changes since a position. Also return the next position."""
-    found, is_cut, position = {}, True, position or FeedPosition()
-    while True:
-        page = await ask(sim, ReadChanges(b"", position, limit=7, for_backup=True, cut=cut))
-        assert not page.expired
-        found.update(decoded([each.key for each in page.offsets], page.records, page.now_ms))
-        is_cut, position = is_cut and page.is_cut, page.next
-        if not position.until:
-            return found, is_cut, position
 
 
 async def fill(bucket, keys, value):

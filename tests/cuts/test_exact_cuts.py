@@ -12,6 +12,7 @@ import trio
 from dynamo_py.causality import Dot, Record, Sibling, VersionVector, encode_record
 from dynamo_py.causality.version_vector import ORDERED
 from dynamo_py.client.snapshots.reader import CutReader
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.errors import InvalidRequest, Overloaded, SnapshotLost, WrongState
 from dynamo_py.requests.cuts import requests, settling
 from dynamo_py.requests.cuts.gate import BURST_S, EXACT_FACTOR, PAUSE_S_MAX, USER_SHARE
@@ -341,9 +342,11 @@ def test_a_slow_write_that_has_seen_a_value_precedes_its_expiry():
         return encode_record(Record(VersionVector((dot,)), (sibling,)))
 
     held, sold = record(1, 100), record(2, 0)
-    states = [UnsettledState(held, proposal, 1) for proposal in (sold, None, None)]
-    assert candidate_of(states, 3, 99) == (held, True, True)
-    assert candidate_of(states, 3, 100) == (sold, False, False)
+    proposals = {b"a": sold, b"b": None, b"c": None}
+    states = {node: UnsettledState(held, proposal, 1) for node, proposal in proposals.items()}
+    machines = ReplicaMachines(tuple(states), {})
+    assert candidate_of(states, machines, 99) == (held, True, True)
+    assert candidate_of(states, machines, 100) == (sold, False, False)
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "last_write_wins"), ("last_write_wins", "")])

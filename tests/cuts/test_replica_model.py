@@ -16,6 +16,7 @@ import pytest
 from dynamo_py.causality import Dot, Record, VersionVector, encode_record
 from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.version_vector import ORDERED
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.requests.cuts.resolution import candidate_of, continues
 from dynamo_py.requests.strong.ballots import COUNT_BITS
 from dynamo_py.wire.peer.snapshots import UnsettledState
@@ -137,12 +138,12 @@ class Model:
         assert earlier <= self.shown[-1], "stale"
 
     def select(self, key, snapshots):
-        states = []
+        states = {}
         for node, snapshot in snapshots.items():
             record, newest = snapshot[key]
             proposal = newest if newest > record and self.bug != "ignores proposals" else 0
-            states.append(UnsettledState(*map(record_with, (record, proposal)), node.record[key]))
-        candidate = candidate_of(states, len(self.nodes), 0)
+            states[node] = UnsettledState(*map(record_with, (record, proposal)), node.record[key])
+        candidate = candidate_of(states, ReplicaMachines(tuple(self.nodes), {}), 0)
         number = number_of(candidate.record)
         proves = int.__ge__ if self.bug == "trusts a higher ballot" else continues
         if not candidate.is_chosen and self.bug != "does not wait":

@@ -25,7 +25,7 @@ For a count, replicas that agree send only the number of keys (`replicas.tallies
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial, reduce
@@ -45,6 +45,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.codec import NUMBER_COUNT_BITS, number_of
 from dynamo_py.causality.intents import has_pending_write, is_held
 from dynamo_py.causality.visibility import visible_values
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.cluster.maps.buckets import apply_read_defaults, is_last_write_wins
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import (
@@ -373,7 +374,6 @@ class ScanCoordinator:
         self, view: ClusterView, scan: Scan, rows: int, deadline: float, received: bytes
     ) -> ScanPage:
         """Read the next ``rows`` records, and return up to ``scan.limit`` keys with a value."""
-        primaries = view.route(scan.partition).primaries
         required = _required(view, scan)
         if scan.patient and self._pace is not None:
             await self._pace.deferrable_permit()
@@ -387,7 +387,8 @@ class ScanCoordinator:
         if scan.cut and is_degraded:
             raise CutLost
         if scan.cut and covers_strong_keys(scan.prefix):
-            pages = await self._with_proposals(scan.cut, pages, seen, len(primaries), deadline)
+            machines = view.route(scan.partition).machines
+            pages = await self._with_proposals(scan.cut, answers.by_node, seen, machines, deadline)
         held = _held(pages, seen) if _awaits_commits(view, scan) else None
         # Use gets for the strong keys that have a newer proposal or are held by a transaction, and
         # then for those that look expired. Each of these two steps appends a page, which may end
@@ -485,14 +486,20 @@ class ScanCoordinator:
         )
 
     async def _with_proposals(
-        self, cut: bytes, pages: list[Page], seen: KeyRange, primaries: int, deadline: float
+        self,
+        cut: bytes,
+        by_node: Mapping[bytes, Page],
+        seen: KeyRange,
+        machines: ReplicaMachines,
+        deadline: float,
     ) -> list[Page]:
         """Return the pages of a cut with the proposals that belong to it. Raises `CutLost`."""
+        pages = list(by_node.values())
         # The proposals that belong to the cut, but that the snapshots do not prove to be chosen.
         unconfirmed: dict[bytes, bytes] = {}
         if any(page.proposed for page in pages):
-            proposals, unconfirmed = _proposals_in_cut(pages, seen, primaries)
-            pages = [*pages, proposals]
+            proposals, unconfirmed = _proposals_in_cut(by_node, seen, machines)
+            pages.append(proposals)
         rows = chain.from_iterable(page.rows for page in pages)
         strong = ((key, record) for key, record in rows if key.startswith(STRONG_KEYS))
         # The cut is unusable if it has caught a transaction that had yet to write one of these
@@ -756,24 +763,26 @@ def _with_held_values(page: Page, now_ms: int) -> Page:
 
 
 def _proposals_in_cut(
-    pages: Sequence[Page], seen: KeyRange, primaries: int
+    pages: Mapping[bytes, Page], seen: KeyRange, machines: ReplicaMachines
 ) -> tuple[Page, dict[bytes, bytes]]:
     """Return a page of the proposals in a cut, and the subset that may not have been chosen.
 
     A proposal belongs to the cut if a majority may have accepted it by then, because its write may
     have been acknowledged.
     """
-    # Both lists have one mapping from keys to records for each snapshot.
-    proposed = [dict(page.proposed) for page in pages]
-    newest = [dict(page.rows + page.proposed) for page in pages if page.complete]
+    # Both have one mapping from keys to records for each snapshot.
+    proposed = [dict(page.proposed) for page in pages.values()]
+    newest = {
+        node: dict(page.rows + page.proposed) for node, page in pages.items() if page.complete
+    }
     rows, unconfirmed = [], {}
     for key in sorted(set(chain.from_iterable(proposed)), reverse=seen.is_reversed):
         records = [each[key] for each in proposed if key in each]
-        held = [each.get(key) for each in newest]
-        record = proposal_in_cut(records, held, primaries)
+        held = {node: each.get(key) for node, each in newest.items()}
+        record = proposal_in_cut(records, held, machines)
         if record is not None and key in seen:
             rows.append((key, record))
-            if not is_on_majority(record, held, primaries):
+            if not is_on_majority(record, held, machines):
                 unconfirmed[key] = record
     return Page(rows, None, []), unconfirmed
 

@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -33,7 +33,8 @@ from dynamo_py.causality.intents import (
     stored_entries,
 )
 from dynamo_py.causality.version_vector import ORDERED
-from dynamo_py.requests.coordinator.replicas.cuts import proposal_in_cut
+from dynamo_py.cluster.failure_units import ReplicaMachines
+from dynamo_py.requests.coordinator.replicas.cuts import can_choose, proposal_in_cut
 from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.requests.coordinator.strong_expiry import has_expired, unexpired
 from dynamo_py.requests.strong.ballots import ballot_of
@@ -47,28 +48,29 @@ class CutCandidate(NamedTuple):
     is_chosen: bool
     """Whether a replica knows that the record is chosen."""
     is_accepted: bool
-    """Whether the record is chosen, or a majority of the snapshots has it under its own ballot."""
+    """Whether the record is chosen, or enough snapshots to choose it have it under its ballot."""
 
 
-def candidate_of(states: Collection[UnsettledState], primaries: int, time_ms: int) -> CutCandidate:
-    """Return a key's candidate, given its state in the snapshots of a majority."""
-    assert len(states) >= majority(primaries)
-    stored = list(dict.fromkeys(each.record for each in states if each.record))
+def candidate_of(
+    states: Mapping[bytes, UnsettledState], machines: ReplicaMachines, time_ms: int
+) -> CutCandidate:
+    """Return a key's candidate, given its state in the snapshot of each node of a majority."""
+    assert len(states) >= majority(len(machines.primaries))
+    stored = list(dict.fromkeys(each.record for each in states.values() if each.record))
     record = encode_record(merge_all(map(decode_record, stored))) if stored else None
-    newest = [each.proposal or each.record for each in states]
-    proposal = proposal_in_cut({at.proposal for at in states if at.proposal}, newest, primaries)
+    newest = {node: each.proposal or each.record for node, each in states.items()}
+    proposed = {each.proposal for each in states.values() if each.proposal}
+    proposal = proposal_in_cut(proposed, newest, machines)
     selected = max(record, proposal, key=number_of)
     if selected and has_expired(selected, time_ms):
         # A write in progress may have seen the value. It then precedes the expiry, and so the cut.
-        proposal = max(newest, key=number_of)
+        proposal = max(newest.values(), key=number_of)
     number = number_of(proposal)
     if number <= number_of(record):
         return CutCandidate(record, is_chosen=True, is_accepted=True)
-    is_chosen = any(continues(each.chosen, number) for each in states)
-    is_accepted = is_chosen or (
-        sum(continues(number_of(each), number) for each in newest) >= majority(primaries)
-    )
-    return CutCandidate(proposal, is_chosen, is_accepted)
+    is_chosen = any(continues(each.chosen, number) for each in states.values())
+    voters = [node for node, each in newest.items() if continues(number_of(each), number)]
+    return CutCandidate(proposal, is_chosen, is_chosen or can_choose(voters, machines))
 
 
 def continues(number: int, proposed: int) -> bool:

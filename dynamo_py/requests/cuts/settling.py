@@ -88,10 +88,10 @@ class CutSettlement:
     async def _select(self, keys: Collection[KeyAddress]) -> None:
         states = await self._read(keys, with_records=True)
         for at in keys:
-            primaries = len(self._view.route(at[0]).primaries)
-            if len(states[at]) < majority(primaries):
+            route = self._view.route(at[0])
+            if len(states[at]) < majority(len(route.primaries)):
                 raise self._failure("too few replicas have answered while the cut was taken")
-            candidate = candidate_of(states[at], primaries, self._cut.time_ms)
+            candidate = candidate_of(states[at], route.machines, self._cut.time_ms)
             self._records[at] = candidate.record
             # A backup has to succeed on full disks too, where Paxos cannot finish any proposal.
             if not (candidate.is_chosen if self._cut.is_exact else candidate.is_accepted):
@@ -129,14 +129,14 @@ class CutSettlement:
 
     async def _check_awaited(self) -> None:
         for at, states in (await self._read(self._awaited, with_records=False)).items():
-            if any(continues(each.chosen, self._awaited[at]) for each in states):
+            if any(continues(each.chosen, self._awaited[at]) for each in states.values()):
                 del self._awaited[at]
 
     async def _read(
         self, keys: Iterable[KeyAddress], *, with_records: bool
-    ) -> defaultdict[KeyAddress, list[UnsettledState]]:
+    ) -> defaultdict[KeyAddress, dict[bytes, UnsettledState]]:
         """Return the states of ``keys`` on the primaries that answer."""
-        states: defaultdict[KeyAddress, list[UnsettledState]] = defaultdict(list)
+        states: defaultdict[KeyAddress, dict[bytes, UnsettledState]] = defaultdict(dict)
         unread, cut = self._by_node(sorted(keys)), self._cut.encoded()
         while unread := {node: its for node, its in unread.items() if its}:
             asked = {
@@ -146,7 +146,7 @@ class CutSettlement:
             for node, reply in replies.items():
                 for at, state in zip(unread[node], reply.states, strict=False):
                     if state is not None:
-                        states[at].append(state)
+                        states[at][node] = state
                         self._read_bytes += state.size_bytes
             if self._read_bytes > snapshots.BYTES_MAX * self._view.ring.replicas_in_force:
                 text = "too many large values are being written for a cut; try again later"

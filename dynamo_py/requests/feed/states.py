@@ -121,7 +121,8 @@ class _Merger:
         """
         partition, key = address
         copies = self._copies[address]
-        primaries = len(self._view.route(partition).primaries)
+        machines = self._view.route(partition).machines
+        primaries = len(machines.primaries)
         if len(copies) < majority(primaries):
             self.failed.add(partition)
             return None
@@ -132,11 +133,11 @@ class _Merger:
         found = list(copies.values())
         # Include a strong key's pending proposal if its write may have been acknowledged.
         if proposed := self._proposed.get(address):
-            newest = [proposed.get(node, copies[node]) for node in counted]
-            proposal = proposal_in_cut(proposed.values(), newest, primaries)
+            newest = {node: proposed.get(node, copies[node]) for node in counted}
+            proposal = proposal_in_cut(proposed.values(), newest, machines)
             found.append(proposal)
             # Paxos may not have chosen it, so the caller has to confirm it.
-            if proposal is not None and not is_on_majority(proposal, newest, primaries):
+            if proposal is not None and not is_on_majority(proposal, newest, machines):
                 self.unconfirmed[key] = proposal
         distinct = [each for each in dict.fromkeys(found) if each is not None]
         if len(distinct) > 1:

@@ -8,7 +8,7 @@ that were pending. Of two records of a strong key, the one with the higher `numb
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ import msgspec
 
 from dynamo_py.causality.codec import number_of
 from dynamo_py.causality.intents import has_pending_write
+from dynamo_py.cluster.failure_units import ReplicaMachines
 from dynamo_py.errors import UNREADABLE, InvalidRequest
 from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, in_at_least
@@ -135,22 +136,30 @@ def check_released(cut: bytes, rows: Iterable[tuple[bytes, bytes | None]]) -> No
 
 
 def proposal_in_cut(
-    proposed: Iterable[bytes], newest: Sequence[bytes | None], primaries: int
+    proposed: Iterable[bytes], newest: Mapping[bytes, bytes | None], machines: ReplicaMachines
 ) -> bytes | None:
     """Return the newest of a strong key's proposals that may have been acknowledged at a cut.
 
-    ``newest`` has, for each snapshot that was read, its proposal or otherwise its record. An
+    ``newest`` has, for each node whose snapshot was read, its proposal or otherwise its record. An
     acknowledged write was accepted by a majority, which may include the primaries that were not
     read.
     """
     for record in sorted(proposed, key=number_of, reverse=True):
         # Every primary may have accepted the proposal, unless its snapshot has an older record.
-        behind = sum(number_of(each) < number_of(record) for each in newest)
-        if primaries - behind >= majority(primaries):
+        behind = {node for node, each in newest.items() if number_of(each) < number_of(record)}
+        if can_choose(set(machines.primaries) - behind, machines):
             return record
     return None
 
 
-def is_on_majority(proposal: bytes, newest: Sequence[bytes | None], primaries: int) -> bool:
+def is_on_majority(
+    proposal: bytes, newest: Mapping[bytes, bytes | None], machines: ReplicaMachines
+) -> bool:
     """Return whether the snapshots that were read prove that a majority accepted ``proposal``."""
-    return sum(number_of(each) >= number_of(proposal) for each in newest) >= majority(primaries)
+    voters = [node for node, each in newest.items() if number_of(each) >= number_of(proposal)]
+    return can_choose(voters, machines)
+
+
+def can_choose(voters: Collection[bytes], machines: ReplicaMachines) -> bool:
+    """Return whether these primaries can choose a proposal. See `Proposer.accept_votes`."""
+    return len(voters) >= majority(len(machines.primaries)) and not machines.is_one_disk(voters)
