@@ -13,7 +13,7 @@ from dynamo_py.background.regions.relay import Relay
 from dynamo_py.backup.chains.chain import read_chain
 from dynamo_py.backup.chains.merging import MergedChain
 from dynamo_py.backup.places import Folder
-from dynamo_py.errors import ConditionFailed, NodeUnavailable
+from dynamo_py.errors import ConditionFailed, NodeUnavailable, SnapshotLost
 from dynamo_py.requests.coordinator.strong_expiry import decide_expiries
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.keys import routing_key
@@ -150,6 +150,74 @@ def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow):
         async with sim.store.snapshot(SEATS) as snapshot:
             await seats.put(key, "sold", context=hold)
             assert (await snapshot.bucket(SEATS).get(key)).one() == HOLD
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+async def is_in(snapshot):
+    return (await snapshot.bucket(SEATS).get(KEY)).exists
+
+
+@pytest.mark.parametrize("read_after_s", [0, SKEW_S])
+def test_a_slow_clock_counts_although_its_node_is_left_out_of_the_snapshot(read_after_s):
+    async def main(sim):
+        seats, slow = await seats_with_index(sim), coordinator_in(sim)
+        hold = await seats.put(KEY, HOLD, ttl=TTL_S)
+        await jump(sim, {slow}, -SKEW_S)
+        await trio.sleep(TTL_S + 2)
+        sim.pause(slow)
+        async with sim.store.snapshot(SEATS) as snapshot:
+            sim.resume(slow)
+            await trio.sleep(3)
+            await seats.put(KEY, "sold", context=hold)
+            await trio.sleep(read_after_s)
+            assert await is_in(snapshot)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("wrong_s", [0, -3600])
+def test_a_node_that_is_down_does_not_delay_the_expiry_in_a_snapshot(wrong_s):
+    async def main(sim):
+        seats = await seats_with_index(sim)
+        await jump(sim, {3}, wrong_s)
+        await trio.sleep(5)
+        await seats.put(KEY, HOLD, ttl=TTL_S)
+        sim.crash(3)
+        await trio.sleep(TTL_S + 0.1)
+        async with sim.store.snapshot(SEATS) as snapshot:
+            await seats.put(KEY, "sold", if_absent=True)
+            assert not await is_in(snapshot)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_clock_that_steps_back_renews_no_value_that_a_snapshot_omits():
+    async def main(sim):
+        seats = await seats_with_index(sim)
+        hold = await seats.put(KEY, HOLD, ttl=TTL_S)
+        await trio.sleep(TTL_S + 1)
+        async with sim.store.snapshot(SEATS) as snapshot:
+            await jump(sim, {coordinator_in(sim)}, -SKEW_S)
+            assert await fails_a_condition(seats, hold)
+            assert not await is_in(snapshot)
+
+    Simulation(nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("value", ["sold", None])
+def test_a_snapshot_is_lost_if_all_clocks_return_to_before_an_expiry_in_it(value):
+    async def main(sim):
+        seats = await seats_with_index(sim)
+        hold = await seats.put(KEY, HOLD, ttl=TTL_S)
+        await trio.sleep(TTL_S + 1)
+        async with sim.store.snapshot(SEATS) as snapshot:
+            await jump(sim, sim.nodes, -60)
+            await (
+                seats.put(KEY, value, context=hold) if value else seats.delete(KEY, context=hold)
+            )
+            with pytest.raises(SnapshotLost):
+                await is_in(snapshot)
 
     Simulation(nodes=3, partitions=4).run(main)
 

@@ -10,8 +10,9 @@ is behind. So each strong value that looks expired is read with a get. There are
 - The get finds a value. The page then shows that value, if necessary as if it were about to expire.
 
 The get may find a newer value than the page. The page's value may then have expired long ago, so
-the page shows the newer value. A cut cannot do that, and omits the key instead. So does a page
-outside the home region, because a later page could be older than the result of the get.
+the page shows the newer value. A cut cannot do that, and omits the key instead, unless the
+coordinator's clock is still before the expiry time. A page outside the home region omits the key
+too, because a later page could be older than the result of the get.
 
 The gets can take much longer than the page itself. If time runs short, the page ends early.
 
@@ -106,6 +107,10 @@ async def decide_expiries(
             if isinstance(found, DynamoError):
                 if is_home:
                     expiries.undecided.add(key)
+                continue
+            # The coordinator's clock is behind, so a later write may have seen the cut's value.
+            if is_cut and is_home and not has_expired(newest[key], found.now_ms):
+                expiries.alive[key] = newest[key]
                 continue
             if not found.record:
                 continue
