@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, contextmanager
 from itertools import combinations
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -220,6 +221,23 @@ def test_a_snapshot_is_lost_if_all_clocks_return_to_before_an_expiry_in_it(value
                 await is_in(snapshot)
 
     Simulation(nodes=3, partitions=4).run(main)
+
+
+def test_a_slow_clock_revives_no_half_purged_value_if_tombstones_are_kept_briefly():
+    async def main(sim):
+        seats, slow = await seats_with_index(sim), coordinator_in(sim)
+        key = routing_key(SEATS, KEY)
+        other = sim.nodes[slow % 3 + 1].replica
+        hold = await seats.put(KEY, HOLD, ttl=2)
+        with patch.object(sim.nodes[slow].replica, "collect", return_value=[]):
+            await trio.sleep(1)
+            while other.get(sim.nodes[slow].view.partition_of(key), key):
+                assert not sim.nodes[slow].metrics()["tombstones_overdue_seconds"]
+                await trio.sleep(0.1)
+            await jump(sim, {slow}, -SKEW_S)
+            await assert_stays_expired(seats, hold)
+
+    Simulation(nodes=3, partitions=4, forget_after_s=2).run(main)
 
 
 async def scanned(seats, **options):

@@ -12,6 +12,7 @@ from dynamo_py.background import rate_control, throttle
 from dynamo_py.background.purging.participants import is_collector
 from dynamo_py.background.purging.scheduling import batches
 from dynamo_py.background.purging.scheduling.due_builder import DueIndexBuilder
+from dynamo_py.background.purging.scheduling.due_keys import STRONG_EXPIRY_MARGIN_MS
 from dynamo_py.background.purging.scheduling.scheduler import PurgeScheduler
 from dynamo_py.errors import DynamoError
 from dynamo_py.storage.engine import RowChange, Space
@@ -427,7 +428,7 @@ async def test_steady_deletes_do_not_hide_expired_keys_that_the_collector_has_lo
     [partition] = {each[1] for each in records(sim.host(1))}
     [k] = [k for k, node in sim.nodes.items() if is_collector(node.view, partition)]
     await commit(sim.nodes[k].committer, [RowChange(*each, None) for each in entries(sim.host(k))])
-    for number in range(120):
+    for number in range(120 + STRONG_EXPIRY_MARGIN_MS // 250):
         await grouped.overwrite(f"group/deleted{number}", 0)
         await grouped.delete(f"group/deleted{number}")
         await trio.sleep(0.25)

@@ -16,6 +16,7 @@ from functools import partial
 import trio
 
 from dynamo_py.background.purging.scheduling import intervals
+from dynamo_py.background.purging.scheduling.due_keys import STRONG_EXPIRY_MARGIN_MS
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.storage.replica.tombstones.due_entries import (
     DELETED,
@@ -101,22 +102,22 @@ class PurgeBacklog:
 
     def overdue_ranges(self) -> list[KeyRange]:
         """Return the ranges of the index whose keys should have been purged by now."""
-        return [until(kind, self._overdue_until_ms()) for kind in PURGED_KINDS]
+        return [until(kind, self._overdue_until_ms(kind)) for kind in PURGED_KINDS]
 
-    def _overdue_until_ms(self) -> int:
+    def _overdue_until_ms(self, kind: bytes) -> int:
         """Return the time before which a deleted or expired key should have been purged by now."""
         after_ms = self._due.after_ms
         # The oldest entry is looked up only at each count, and a visit starts only at a poll.
         polls_s = (COUNT_POLLS + 1) * intervals.poll_s(after_ms)
         delay_s = intervals.visit_s(DELETED, after_ms) + polls_s
-        return self._wall_ms() - after_ms - int(delay_s * 1000)
+        kept_ms = max(after_ms, STRONG_EXPIRY_MARGIN_MS) if kind == EXPIRING else after_ms
+        return self._wall_ms() - kept_ms - int(delay_s * 1000)
 
     def overdue_s_in(self, partition: int) -> float:
         """Like `overdue_s`, for one partition."""
         oldest_ms = self._due.oldest_ms(partition)
-        if oldest_ms is None:
-            return 0.0
-        return max(0.0, (self._overdue_until_ms() - oldest_ms) / 1000)
+        late_ms = [self._overdue_until_ms(kind) - at_ms for kind, at_ms in oldest_ms.items()]
+        return max([0, *late_ms]) / 1000
 
     def overdue_s(self) -> float:
         """Return how long ago the oldest deleted or expired key should have been purged, or 0."""

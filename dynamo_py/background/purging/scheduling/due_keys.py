@@ -32,6 +32,9 @@ from dynamo_py.wire.client.buckets import is_strong
 
 UNDATED_MAX = 1000
 """Maximum number of records per partition that are timed in memory because of a future date."""
+STRONG_EXPIRY_MARGIN_MS = 2 * TOLERATED_MS
+"""Minimum time between a strong value's expiry and its purge. The collector's clock may be ahead,
+and the clock of the key's coordinator behind."""
 
 
 class DuePage(NamedTuple):
@@ -157,5 +160,4 @@ class DueKeys:
         If its purge then missed a replica, the value would return after a get had found no record.
         """
         gone_ms = gone_from_ms(record) if is_strong(key) else None
-        margin_ms = min(self._due.after_ms, 2 * TOLERATED_MS)
-        return bool(gone_ms and abs(now_ms - gone_ms) < margin_ms)
+        return bool(gone_ms and abs(now_ms - gone_ms) < STRONG_EXPIRY_MARGIN_MS)

@@ -277,11 +277,10 @@ class DueIndex:
             found.update([partition for _, partition in firsts[start:end]])
         return found
 
-    def oldest_ms(self, partition: int) -> int | None:
-        """Return a lower bound on the times of the partition's entries, or None if it has none."""
+    def oldest_ms(self, partition: int) -> dict[bytes, int]:
+        """Return a lower bound on the times of the entries, for each purged kind that has any."""
         firsts = [(kind, self.queues[partition][kind[0]].first) for kind in PURGED_KINDS]
-        times = [time_of(first) for kind, first in firsts if kind < first < end_of(kind)]
-        return min(times, default=None)
+        return {kind: time_of(first) for kind, first in firsts if kind < first < end_of(kind)}
 
     def pending(self, partition: int | None = None) -> int:
         """Return the number of deleted or expired keys, in one partition or in all of them."""
