@@ -16,12 +16,15 @@ from dynamo_py.server.http.transactions.routes import TransactionRoutes
 from dynamo_py.testing import Simulation
 from dynamo_py.wire.locks import LOCK_PREFIX
 from simulated_feeds import until
+from tests.simulation.test_retries import embedded
+from tests.simulation.test_strangers import KEYS, roll_back, snapshot_with_keys
 
 pytestmark = pytest.mark.slow
 
 BUCKET = "strong/orders"
 BUDGET_S = CoordinatorConfig().replica_budget_s
 WARNING = "a strong write has reached only one of two machines"
+UNCHECKED = "rollback not ruled out"
 
 
 def cluster(*sizes):
@@ -198,3 +201,47 @@ def test_a_strong_write_on_a_single_machine_is_not_degraded(caplog):
 
     cluster(3).run(main)
     assert WARNING not in caplog.text
+
+
+@pytest.mark.parametrize("sizes", [(2, 1), (3, 2)])
+def test_a_rollback_without_the_second_machine_warns(sizes, caplog):
+    async def main(sim):
+        snapshots = await snapshot_with_keys(sim)
+        await sim.store.bucket("strong/b").overwrite_many(dict.fromkeys(KEYS, b"new"))
+        await trio.sleep(6)
+        sim.split(snapshots, sim.numbers_on("b"))
+        roll_back(sim, snapshots)
+        await trio.sleep(10)
+        assert caplog.text.count(UNCHECKED) == len(snapshots)
+
+    cluster(*sizes).run(main)
+
+
+@pytest.mark.parametrize("restarted", [[1], [1, 2]])
+def test_the_larger_machine_restarts_alone_and_warns_only_if_all_its_nodes_do(restarted, caplog):
+    async def main(sim):
+        await snapshot_with_keys(sim)
+        await trio.sleep(6)
+        sim.power_off("b")
+        for k in restarted:
+            sim.crash(k), sim.restart(k)
+        await trio.sleep(10)
+        assert (await embedded(sim, 1).bucket("strong/b").get(KEYS[0])).values == (b"old",)
+        sim.power_on("b")
+        await sim.wait_converged()
+
+    cluster(2, 1).run(main)
+    assert (UNCHECKED in caplog.text) == (restarted == [1, 2])
+    assert "rolled back" not in caplog.text
+
+
+def test_two_machines_that_restart_together_do_not_warn_of_a_rollback(caplog):
+    async def main(sim):
+        await snapshot_with_keys(sim)
+        sim.power_off("a"), sim.power_off("b")
+        sim.power_on("a"), sim.power_on("b")
+        await trio.sleep(10)
+        assert not (await timed_write(sim, "k"))[0]
+
+    cluster(2, 1).run(main)
+    assert UNCHECKED not in caplog.text

@@ -47,6 +47,7 @@ from dynamo_py.background.recovery.reporter import ProgressReporter
 from dynamo_py.background.recovery.rollback_inquiry import RollbackInquiry
 from dynamo_py.background.recovery.sponsors import Sponsors
 from dynamo_py.background.recovery.stored_reports import StoredReports
+from dynamo_py.cluster.joining.strangers import other_machines
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.requests.coordinator.replicas.peers import Peers
@@ -163,6 +164,18 @@ class RollbackDetection:
             if rules.is_same_finding(verdict, latest):
                 break
         await self._submit_result(latest).wait()
+        self._warn_if_unwitnessed()
+
+    def _warn_if_unwitnessed(self) -> None:
+        """Warn if the check has ended without an answer from another machine."""
+        view, facts = self._view, self._answers.facts()
+        others = other_machines(view, view.me) & view.local_nodes.keys()
+        if rules.is_unwitnessed(facts, others):
+            log.warning(
+                "rollback not ruled out: no other machine has answered. If this machine was"
+                " restored from a snapshot, it serves old values: stop it until the other is up",
+                nodes=sorted(map(view.name_of, others)),
+            )
 
     def _verdict(self) -> rules.StartVerdict:
         return rules.verdict(

@@ -260,9 +260,9 @@ def awaited_partners(facts: StartFacts, regular_partners: Set[bytes]) -> Set[byt
     return regular_partners if _are_all_silent(facts, regular_partners) else frozenset()
 
 
-def _are_all_silent(facts: StartFacts, partners: Set[bytes]) -> bool:
-    """Return whether this node has sent reports to ``partners``, and none of them has answered."""
-    return bool(facts.had_replicas and partners) and not _reports_of(facts, partners)
+def _are_all_silent(facts: StartFacts, nodes: Set[bytes]) -> bool:
+    """Return whether this node has sent reports to ``nodes``, and none of them has answered."""
+    return bool(facts.had_replicas and nodes) and not _reports_of(facts, nodes)
 
 
 def can_regions_replace(sponsors: SponsorsAnswer) -> bool:
@@ -300,6 +300,16 @@ def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) ->
         may_need_refill=is_rolled_back or may_be_wiped,
         has_lost_records=is_rolled_back or may_be_wiped_source,
     )
+
+
+def is_unwitnessed(facts: StartFacts, other_machines: Set[bytes]) -> bool:
+    """Return whether the members on ``other_machines`` are all silent, and no sister can vouch.
+
+    The larger of two machines has a majority on its own, but its nodes are rolled back together.
+    """
+    # A sister that is running has this node's reports, or has warned at its own start.
+    are_sisters_in_doubt = all(each.is_starting or each.filling for each in facts.reports.values())
+    return _are_all_silent(facts, other_machines) and are_sisters_in_doubt
 
 
 def is_same_finding(earlier: StartVerdict, later: StartVerdict) -> bool:
