@@ -11,13 +11,16 @@ from itertools import permutations
 from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.data_types import data_type_of, decode_state
 from dynamo_py.causality.field_times import times_of
-from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds, timestamp_at
+from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.renewals import CLOCK_LAG_MS_MAX, ttl_set_at
 from dynamo_py.causality.resets import resets_of
 from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE, original_timestamp_of
 from dynamo_py.errors import ProtocolError
+
+STAMP_AHEAD_MS_MAX = 30_000
+"""Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
 
 
 def has_restore_raced(record: Record) -> bool:
@@ -36,13 +39,6 @@ def has_restore_raced(record: Record) -> bool:
             written = [each.timestamp for each in plain]
             if min(written) < timestamp_of(attempt) < max(written):
                 return True
-    if record.may_have_evicted_since(min(each.timestamp for each in plain)):
-        # The restore may be among the evicted attempts, but its updates still have it as origin.
-        newest = max(plain, key=lambda each: each.timestamp)
-        origin = newest.expiry_origin.write_id
-        is_updated = origin != newest.write_id and original_timestamp_of(origin)
-        if is_updated and any(origin not in each.expiry_origin.write_ids for each in plain):
-            return True
     # Siblings that were restored together count as one write.
     has_third = len({each.original_timestamp for each in record.siblings}) > 2
     superseded_at = timestamp_of(record.superseded[-1]) if record.superseded else 0
@@ -59,11 +55,11 @@ def has_restore_raced(record: Record) -> bool:
 def has_expiry_raced(record: Record, now_ms: int, is_last_write_wins: bool = False) -> bool:
     """Return whether concurrent writes may make contents expire too early or too late."""
     siblings = record.siblings
+    if len(siblings) < 2 or not any(each.expires_ms for each in siblings):
+        return False
     if any(map(data_type_of, siblings)):
         alive = live_values(record, now_ms)
         return has_outlived_version(record, alive) or has_missed_shorter_ttl(alive)
-    if len(siblings) < 2 or not any(each.expires_ms for each in siblings):
-        return False
     values = record.values(0)  # At time 0, no value has expired.
     if len(values) < 2:
         return False
@@ -92,14 +88,14 @@ def has_stamp_ahead(record: Record, now_ms: int) -> bool:
         # A correct clock's stamp is ahead too if it was raised above such a stamp. It then has a
         # counter, and after a large jump, its expiry time lies before it.
         is_raised = timestamp > timestamp_at(at_ms) and sibling.expires_ms <= at_ms
-        if is_change and at_ms > now_ms + AHEAD_MS_MAX and not is_raised:
+        if is_change and at_ms > now_ms + STAMP_AHEAD_MS_MAX and not is_raised:
             return True
     return False
 
 
 def has_missed_shorter_ttl(alive: Sequence[Sibling]) -> bool:
     """Return whether a CRDT's version has kept a TTL that a concurrent write has shortened."""
-    versions = [each for each in alive if data_type_of(each)]
+    versions = [each for each in alive if data_type_of(each)] if len(alive) > 1 else []
     if len(versions) < 2 or all(map(_is_window, versions)):
         return False
     return any(
@@ -116,9 +112,9 @@ def has_outlived_version(record: Record, alive: Sequence[Sibling]) -> bool:
     ``alive`` holds the `live_values` of ``record``. On a single replica, a value expires as a
     whole. So either contents have vanished with that version, or the others should be gone too.
     """
+    if len(record.siblings) < 2:
+        return False
     versions = [each for each in alive if data_type_of(each)]
-    if any(resets_of(each).has_outlived for each in versions):
-        return True
     others = [each for each in record.siblings if data_type_of(each)]
     if not versions or len({each.expires_ms for each in others}) < 2:
         return False
@@ -155,7 +151,7 @@ def _has_missed_expiry(
         return False
     has_one_expired = missed.is_value_at(now_ms) != write.is_value_at(now_ms)
     origin = write.expiry_origin
-    if origin.write_id != write.write_id:  # Only an edit has another write as its origin.
+    if origin.write_id != write.write_id or origin.merged_ids:  # It is an edit.
         # Edits that restart the bucket's TTL always differ a little.
         return has_one_expired or origin.ttl_set_at != write.timestamp
     # An update with its own TTL would have kept the contents of another update alive.

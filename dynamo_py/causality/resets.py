@@ -87,8 +87,6 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
     """Whether the whole value is suspect."""
     forgotten_at: dict[int, int] = {}
     """For each actor, the time of its latest removal that ``removals`` no longer has room for."""
-    has_outlived: bool = False
-    """Whether the value lives longer than one of the versions that a change has merged."""
 
     def merge(self, other: Resets) -> Resets:
         """Return the newer reset of each actor, and the later times."""
@@ -101,7 +99,6 @@ class Resets(msgspec.Struct, frozen=True, array_like=True):
             max(self.restore_id, other.restore_id),
             self.has_raced or other.has_raced,
             _latest([*self.forgotten_at.items(), *other.forgotten_at.items()]),
-            self.has_outlived or other.has_outlived,
         ).with_removals(other.removals)
 
     def of(self, actor: int) -> Reset:

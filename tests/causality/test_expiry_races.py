@@ -56,7 +56,7 @@ class Split:
         self.states = {(0, 0)}
         """The contents and the expiry time after each order of the calls before the last sync."""
         self.has_warned = False
-        """Whether the read of an update has logged a warning."""
+        """Whether a node, or the read of an update, has logged a warning."""
         self.limits = set()
         """The documented limits that the history touches."""
         for number, step in enumerate((*history, "sync")):
@@ -123,6 +123,7 @@ class Split:
             write = self.update(write, held, values, ttl)
         stored = encode_record(held) if held.siblings else None
         self.records[side] = self.makers[side].after(0, b"k", stored, write, None).record
+        self.has_warned |= self.makers[side].expiry_warnings.warned > 0
 
     def update(self, put, held, values, ttl):
         value = b"%d" % (int(put.value) | self.contents(values))
@@ -229,6 +230,7 @@ def test_sequential_calls_never_warn(kind):
         ("siblings", "a expire never, a edit never, b edit"),
         ("last write wins", "a expire short, a put long, b edit"),
         ("last write wins", "a edit long, b edit, sync, b edit"),
+        ("last write wins", "a edit usual, b edit usual, sync, a edit never, b edit"),
         ("set", "b edit, wait, a edit usual, wait, a edit usual"),
         ("set", "b edit, wait, a edit usual, wait, a edit usual, sync, a edit usual, b edit"),
         ("set", "a edit short, b edit"),
@@ -257,14 +259,16 @@ def test_a_race_that_the_merge_cannot_resolve_is_flagged(kind, steps):
 )
 def test_ordinary_use_on_both_sides_does_not_warn(kind, steps, has_bucket_ttl):
     split = after(kind, steps, has_bucket_ttl=has_bucket_ttl)
+    assert not split.has_warned
     assert not any(split.warning("a", after_ms) for after_ms in READS_MS)
 
 
-@pytest.mark.parametrize("ending", ["a delete", "wait, wait"])
-def test_a_new_value_does_not_inherit_the_warning(ending):
-    race = "b edit, wait, a edit usual, wait, a edit usual, sync, a edit"
+def test_the_change_that_merges_raced_versions_gives_the_last_warning():
+    race = "b edit, wait, a edit usual, wait, a edit usual, sync"
     assert after("set", race).warning("a", 0)
-    assert not after("set", f"{race}, {ending}, a edit").warning("a", 0)
+    split = after("set", f"{race}, a edit, a edit")
+    assert split.makers["a"].expiry_warnings.warned == 1
+    assert not split.warning("a", 0)
 
 
 @pytest.mark.parametrize("kind", ["siblings", "set"])

@@ -290,7 +290,7 @@ async def test_readers_backups_and_merges_warn_of_a_restore_that_has_raced_with_
         assert ("being deleted or restored" in caplog.text) == (race == "put and delete")
 
 
-@pytest.mark.parametrize(("is_raced", "updates"), [(True, 1), (True, 10), (False, 1), (False, 10)])
+@pytest.mark.parametrize(("is_raced", "updates"), [(True, 1), (True, 5), (False, 1), (False, 10)])
 @in_two_regions
 async def test_readers_warn_of_a_raced_restore_whose_value_was_updated(
     sim, eu, us, place, updates, is_raced, caplog

@@ -183,7 +183,7 @@ async def test_a_raced_expiry_does_not_hide_an_undone_logout(sim, eu, us, ap, ca
 
 
 @in_two_regions
-async def test_readers_warn_of_a_set_that_has_outlived_a_change(sim, eu, us, caplog):
+async def test_readers_and_nodes_warn_of_a_set_that_has_outlived_a_change(sim, eu, us, caplog):
     await eu.admin.set_bucket("b", ttl=30)
     near, far = eu.bucket("b"), us.bucket("b")
     await near.set_of("busy").add(0)
@@ -198,9 +198,10 @@ async def test_readers_warn_of_a_set_that_has_outlived_a_change(sim, eu, us, cap
     await near.set_of("idle").add(1)
     sim.heal()
     await caught_up(sim)
-    for key, members in (("busy", {0, 1, 2, 3}), ("idle", {1, 3})):
-        await near.set_of(key).add(3)
+    for key, members in (("busy", {0, 1, 2}), ("idle", {1})):
         caplog.clear()
         undone_deletes._logged.clear()
         assert await near.set_of(key).value() == members
         assert (undone_deletes.RACED_EXPIRY in caplog.text) == (key == "busy")
+        await near.set_of(key).add(3)
+        assert ("may lack a change or live too long" in caplog.text) == (key == "busy")

@@ -162,6 +162,19 @@ class GrowthWarnings(_KeyWarnings):
         return {"writes_of_overgrown_maps_total": self.warned}
 
 
+class ExpiryWarnings(_KeyWarnings):
+    """Logs the CRDTs whose changes have merged versions that disagree about the expiry time."""
+
+    def note(self, key: bytes) -> None:
+        """Log a rate-limited warning about ``key``, because its readers can no longer tell."""
+        if self._count(key):
+            log.warning(
+                "a counter, set or map had concurrent writes with different expiry times, so it"
+                " may lack a change or live too long: check its value and its ttl",
+                key=shown_key(key),
+            )
+
+
 def shown_key(key: bytes) -> str:
     """Format a routing key as ``bucket/key`` for the log, truncated and safely escaped."""
     text = key[:LOGGED_KEY_BYTES_MAX].replace(SEPARATOR, b"/", 1).decode(errors="backslashreplace")

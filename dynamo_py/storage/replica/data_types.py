@@ -94,9 +94,13 @@ class TypeDraft:
         self._expiries_ms = [sibling.expires_ms for sibling in alive]
         self.expires_ms = NEVER_EXPIRES
         """The expiry time after the last change."""
-        self.resets = _resets_for_change(held, alive)
+        self.resets = merged_resets(held.siblings)
         """The deletes that the value has taken into account."""
-        self._has_missed_shorter_ttl = len(alive) > 1 and has_missed_shorter_ttl(alive)
+        if not alive and self.resets.has_raced:  # The suspect value has expired.
+            self.resets = msgspec.structs.replace(self.resets, has_raced=False)
+        self.hides_expiry_race = has_outlived_version(held, alive)
+        """Whether the changes merge versions from which readers could tell a raced expiry."""
+        self._has_missed_shorter_ttl = has_missed_shorter_ttl(alive)
         # A change at or before the actor's reset would count as deleted.
         self._changed_at = max(self._changed_at, self.resets.of(actor).at)
         if alive and len(held.siblings) > 1 and held.has_expired_value(now_ms):
@@ -155,8 +159,7 @@ class TypeDraft:
         )
         if self._has_missed_shorter_ttl and len(self._expiries_ms) > 1:
             longest_ms = _expiry_after(self._expiries_ms, self.data_type, 0, has_default_ttl=False)
-            if self.expires_ms == longest_ms and expires_ms != ENDS_EXPIRY:
-                self.resets = msgspec.structs.replace(self.resets, has_outlived=True)
+            self.hides_expiry_race |= self.expires_ms == longest_ms and expires_ms != ENDS_EXPIRY
         self._expiries_ms = [self.expires_ms]
 
     @property
@@ -169,7 +172,7 @@ class TypeDraft:
         """Whether `amount` may be wrong after a race with a delete, a restore or an expiry."""
         if self.data_type != COUNTER:
             return False
-        return self.resets.has_outlived or self.resets.is_suspect(self._whole)
+        return self.hides_expiry_race or self.resets.is_suspect(self._whole)
 
     @property
     def latest_change(self) -> LatestChange:
@@ -186,17 +189,6 @@ class TypeDraft:
         if self._excerpt is self._whole:
             return self._encode(self._state)
         return self._encode(with_excerpt(self._whole, self._excerpt, self._state))
-
-
-def _resets_for_change(held: Record, alive: Sequence[Sibling]) -> Resets:
-    """Return the resets for a change that replaces all versions. ``alive`` are the live ones."""
-    resets = merged_resets(held.siblings)
-    if not alive:  # A suspect value has expired.
-        return msgspec.structs.replace(resets, has_raced=False, has_outlived=False)
-    if len(held.siblings) == 1:
-        return resets
-    # Afterwards, readers can no longer tell from the versions.
-    return msgspec.structs.replace(resets, has_outlived=has_outlived_version(held, alive))
 
 
 def _valid_among(changes: Sequence[bytes]) -> list[Operation]:

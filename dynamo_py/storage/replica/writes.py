@@ -65,7 +65,7 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.replica.actors import TypeActors
-from dynamo_py.storage.replica.conflicts import GrowthWarnings, SiblingWarnings
+from dynamo_py.storage.replica.conflicts import ExpiryWarnings, GrowthWarnings, SiblingWarnings
 from dynamo_py.storage.replica.data_types import (
     TypeDraft,
     amount_of,
@@ -230,6 +230,7 @@ class RecordMaker:
         self.actors = TypeActors(minter)
         self.sibling_warnings = SiblingWarnings(wall_ms)
         self.growth_warnings = GrowthWarnings(wall_ms)
+        self.expiry_warnings = ExpiryWarnings(wall_ms)
         self.is_alone = False
         """Whether this node has been the only member since the process started. If so, metadata
         that only guards against older records is trimmed during each write. A short-lived process
@@ -577,6 +578,8 @@ class RecordMaker:
         if last.has_default_ttl and not all(write.has_default_ttl for write, _ in earlier):
             last = msgspec.structs.replace(last, has_default_ttl=False)
         record, sibling = self._updated(key, held, context, _with_value_of(draft, last), resets)
+        if draft.hides_expiry_race:
+            self.expiry_warnings.note(key)
         if draft.is_overgrown:
             self.growth_warnings.note(key, len(sibling.value or b""))
         if earlier:
