@@ -36,7 +36,7 @@ ignores the readings that are behind by no more than that silence.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -132,8 +132,6 @@ class ClusterClock:
         """The monotonic time of the latest message."""
         self._silence = (0.0, 0.0)
         """The start and the end of the latest long silence."""
-        self._promised_ms = 0
-        """The latest result of `promise_ms` in milliseconds since 1970, or 0 if it is void."""
         self._wrong_since_s: float | None = None
         self._is_reported = False
         """Whether ``on_change`` has been told that this node's clock is currently wrong."""
@@ -142,8 +140,7 @@ class ClusterClock:
         """Return the cluster time in milliseconds since 1970. Earlier expiry times have passed."""
         if not self._others:
             return self._own_wall_ms()
-        now_ms = int(self.monotonic() * 1000 + self._earliest_ms)
-        return now_ms if now_ms >= self._promised_ms else self._after_step_back(now_ms)
+        return int(self.monotonic() * 1000 + self._earliest_ms)
 
     def latest_ms(self) -> int:
         """Return the time from which a new value's TTL counts. It is never before `wall_ms`."""
@@ -151,28 +148,7 @@ class ClusterClock:
             return self._own_wall_ms()
         now_s = self.monotonic()
         self._read_own(now_s)  # The machine may have been suspended since the last message.
-        now_ms = int(now_s * 1000 + self._latest_ms)
-        return now_ms if now_ms >= self._promised_ms else max(now_ms, self.wall_ms())
-
-    def promise_ms(self) -> int:
-        """Return `wall_ms`, and make it stand at this time if the clock is set back a little."""
-        self._promised_ms = self.wall_ms()
-        return self._promised_ms
-
-    def _after_step_back(self, now_ms: int) -> int:
-        # A larger step means that the median has moved, and time must not stand still for so long.
-        if self._promised_ms - now_ms > 2 * TOLERATED_MS:
-            self._promised_ms = 0
-        return max(now_ms, self._promised_ms)
-
-    def last_heard_ms(self, nodes: Iterable[bytes]) -> list[int]:
-        """Estimate `wall_ms` on those of ``nodes`` whose clocks are known from their messages.
-
-        A clock that is far behind is omitted, because its node follows the median instead.
-        """
-        offsets_ms = [self._others[node].earliest_ms for node in nodes if node in self._others]
-        low_ms = self._earliest_ms - 2 * TOLERATED_MS
-        return [int(self.monotonic() * 1000 + each) for each in offsets_ms if each >= low_ms]
+        return int(now_s * 1000 + self._latest_ms)
 
     def on_view(self, view: ClusterView) -> None:
         """Learn which members share a machine, and discard the clocks of removed nodes."""

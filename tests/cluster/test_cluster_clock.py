@@ -242,25 +242,3 @@ def test_a_clock_that_went_ahead_during_a_long_silence_is_still_corrected(member
     for _ in range(int(CONFIRMED_S) + 1):
         member.hear(a=0, b=0)
     assert member.errors_ms[0] == 0
-
-
-def step_back_after_a_promise(member: Member, step_ms: int) -> None:
-    member.hear(b=0, c=0)
-    member.clock.promise_ms()
-    member.ahead_ms = -step_ms
-    for _ in range(5):
-        member.hear(b=-step_ms, c=-step_ms)
-
-
-def test_the_time_stands_at_a_promise_until_the_clock_has_caught_up(member):
-    step_back_after_a_promise(member, 10_000)
-    assert member.errors_ms == (-5000, -5000)
-    member.true_s += 6
-    assert member.errors_ms == (-10_000, -10_000)
-
-
-def test_a_large_step_of_all_clocks_voids_a_promise_for_good(member):
-    step_back_after_a_promise(member, HOUR_MS)
-    assert member.errors_ms == (-HOUR_MS, -HOUR_MS)
-    member.true_s += 3590
-    assert member.errors_ms == (-HOUR_MS, -HOUR_MS)

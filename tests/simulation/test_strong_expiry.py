@@ -159,24 +159,6 @@ async def is_in(snapshot):
     return (await snapshot.bucket(SEATS).get(KEY)).exists
 
 
-@pytest.mark.parametrize("read_after_s", [0, SKEW_S])
-def test_a_slow_clock_counts_although_its_node_is_left_out_of_the_snapshot(read_after_s):
-    async def main(sim):
-        seats, slow = await seats_with_index(sim), coordinator_in(sim)
-        hold = await seats.put(KEY, HOLD, ttl=TTL_S)
-        await jump(sim, {slow}, -SKEW_S)
-        await trio.sleep(TTL_S + 2)
-        sim.pause(slow)
-        async with sim.store.snapshot(SEATS) as snapshot:
-            sim.resume(slow)
-            await trio.sleep(3)
-            await seats.put(KEY, "sold", context=hold)
-            await trio.sleep(read_after_s)
-            assert await is_in(snapshot)
-
-    Simulation(nodes=3, partitions=4).run(main)
-
-
 @pytest.mark.parametrize("wrong_s", [0, -3600])
 def test_a_node_that_is_down_does_not_delay_the_expiry_in_a_snapshot(wrong_s):
     async def main(sim):
@@ -188,19 +170,6 @@ def test_a_node_that_is_down_does_not_delay_the_expiry_in_a_snapshot(wrong_s):
         await trio.sleep(TTL_S + 0.1)
         async with sim.store.snapshot(SEATS) as snapshot:
             await seats.put(KEY, "sold", if_absent=True)
-            assert not await is_in(snapshot)
-
-    Simulation(nodes=3, partitions=4).run(main)
-
-
-def test_a_clock_that_steps_back_renews_no_value_that_a_snapshot_omits():
-    async def main(sim):
-        seats = await seats_with_index(sim)
-        hold = await seats.put(KEY, HOLD, ttl=TTL_S)
-        await trio.sleep(TTL_S + 1)
-        async with sim.store.snapshot(SEATS) as snapshot:
-            await jump(sim, {coordinator_in(sim)}, -SKEW_S)
-            assert await fails_a_condition(seats, hold)
             assert not await is_in(snapshot)
 
     Simulation(nodes=3, partitions=4).run(main)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.cluster.cluster_clock import TOLERATED_MS, ClusterClock
+from dynamo_py.cluster.cluster_clock import TOLERATED_MS
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import (
     DynamoError,
@@ -49,6 +49,7 @@ from dynamo_py.requests.cuts.settling import CutSettlement
 from dynamo_py.requests.cuts.sharing import SnapshotQueue
 from dynamo_py.requests.feed.rounds import ROUND_SHARE, Rounds
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest_of
 from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
@@ -118,7 +119,7 @@ class CutCoordinator:
         *,
         get_all: GetAll,
         lag_s: Callable[[], float],
-        clock: ClusterClock,
+        clock: Clock,
         random: Random,
     ) -> None:
         self._peers = peers
@@ -308,10 +309,7 @@ class CutCoordinator:
         if order.is_exact:
             # A value counts as expired only if it has expired on all nodes, because a slower
             # coordinator could still renew it. A node corrects a lag of more than `TOLERATED_MS`.
-            times_ms = [status.now_ms for status in ready.values()]
-            if is_guarded:  # A node that is left out may still coordinate strong keys.
-                times_ms += self._clock.last_heard_ms(view.local_nodes.keys() - ready.keys())
-            time_ms = max(time_ms - TOLERATED_MS, min(times_ms))
+            time_ms = max(time_ms - TOLERATED_MS, min(at.now_ms for at in ready.values()))
         # The latest time in any node's change log. Each node promises to log later changes after
         # it.
         return CutId(nonce, time_ms, max(status.log_time for status in ready.values())), ready

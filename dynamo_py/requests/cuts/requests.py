@@ -11,7 +11,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo_py.causality.intents import has_pending_write
-from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import Damaged, StorageError, only_replica_damaged
 from dynamo_py.net.links.link import OnReply
@@ -19,6 +18,7 @@ from dynamo_py.requests.coordinator.replicas.cuts import CutId, decode_cut_id
 from dynamo_py.requests.cuts.gate import PauseAccount, ReplyGate
 from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.runtime.callbacks import ignore
+from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.loop.timers import Timers
 from dynamo_py.storage import overlay
 from dynamo_py.storage.engine import ALL_KEYS, KeyAddress, RowPage, Space, with_prefix
@@ -69,7 +69,7 @@ class SnapshotRequests:
         view: Callable[[], ClusterView],
         *,
         timers: Timers,
-        clock: ClusterClock,
+        clock: Clock,
     ) -> None:
         self._copies = copies
         self._snapshots = copies.snapshots
@@ -82,7 +82,6 @@ class SnapshotRequests:
         self._timers = timers
         self._monotonic = clock.monotonic
         self._wall_ms = clock.wall_ms
-        self._promise_ms = clock.promise_ms
         self._probed: deque[bytes] = deque(maxlen=NODE_EXACT_CUTS_MAX)
         """The nonces of the exact cuts that have started since the last such cut was settled."""
         in_sync_replicas.on_dropped.subscribe(self._snapshots.lose_partition)
@@ -147,8 +146,6 @@ class SnapshotRequests:
             self._probed.append(asked.exact_nonce)
         account = PauseAccount(asked.user, is_exact=bool(asked.exact_nonce))
         status = self._status(partitions, self._refusal(account))
-        if asked.exact_nonce:  # This node must not renew a value that has expired in the cut.
-            status = replace(status, now_ms=self._promise_ms())
         reply(replace(status, has_strong_keys=asked.seeks_strong_keys and self._has_strong_keys()))
 
     def _has_strong_keys(self) -> bool:
