@@ -20,7 +20,6 @@ attrs = pytest.importorskip("attrs")
 @pytest.fixture(autouse=True)
 def no_earlier_warnings():
     guesses._warn_once.cache_clear()
-    guesses._defaults_warning.cache_clear()
 
 
 def run(main):
@@ -142,31 +141,6 @@ class Task:
     title: str
     due: str = ""
     owner: str = ""
-
-
-@pytest.mark.parametrize(
-    ("before", "value", "fields"),
-    [
-        (Task("a", due="Friday"), Task("b", owner="Bo"), ["due"]),
-        (Task("a", due="Friday"), Task("b", due="Monday"), []),
-        (Task("a"), Task("b"), []),
-        (None, Task("b"), []),
-    ],
-)
-def test_a_put_without_a_context_warns_once_if_a_default_replaces_a_content(
-    before, value, fields, caplog
-):
-    async def main(store):
-        tasks = store.bucket("b", model=Task, resolver="fields")
-        for key in "kl":
-            await tasks.overwrite(key, before or Task("deleted", due="Friday"))
-            if before is None:
-                await tasks.delete(key)
-            await tasks.put(key, value)
-            assert (await tasks.get(key)).one() == value
-
-    run(main)
-    assert [each.facts["fields"] for each in caplog.records if "default" in each.message] == fields
 
 
 def test_the_defaults_of_a_creation_lose_against_a_value_that_its_coordinator_has_missed(

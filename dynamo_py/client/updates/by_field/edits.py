@@ -155,11 +155,6 @@ class ValueEdit:
         return is_in_doubt or bool(unknown or listed & self._unset.keys())
 
     @property
-    def defaults(self) -> set[bytes]:
-        """The fields that the writer has not seen, and that seem to have only their default."""
-        return set(self._unset)
-
-    @property
     def has_defaults(self) -> bool:
         """Whether the value has defaults in fields that the version that was read did not store."""
         return bool(self._unset) or self._before.has_note(ADDS_FIELDS)

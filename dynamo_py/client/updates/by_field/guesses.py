@@ -8,7 +8,6 @@ from functools import lru_cache
 from dynamo_py.causality import Sibling
 from dynamo_py.causality.field_merge import doubtful_removals
 from dynamo_py.causality.field_times import REMOVED_FIELDS_MAX
-from dynamo_py.config import BUCKETS_MAX
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.printable import excerpt
 from dynamo_py.wire.keys import SEPARATOR
@@ -31,34 +30,6 @@ def warn_of_missing_hashes(routing_key: bytes) -> None:
         0,
         bucket=routing_key.partition(SEPARATOR)[0].decode(errors="replace"),
     )
-
-
-class DefaultsWarning:
-    """Logs the first put to a bucket whose defaults have replaced stored contents."""
-
-    def __init__(self, bucket: bytes) -> None:
-        self._bucket = bucket
-        self.is_logged = False
-        """Whether further puts can skip their check, which costs a read."""
-
-    def log(self, fields: Sequence[str]) -> None:
-        """Log the names of the replaced ``fields``, if there are any."""
-        if fields and not self.is_logged:
-            self.is_logged = True
-            log.warning(
-                "a put without a context changes every field, so the model's defaults have replaced"
-                " stored contents: pass a context to keep them, or use overwrite to replace them",
-                bucket=self._bucket.decode(errors="replace"),
-                fields=",".join(sorted(fields))[:NAMES_CHARACTERS_MAX],
-            )
-
-
-_defaults_warning = lru_cache(BUCKETS_MAX)(DefaultsWarning)
-
-
-def defaults_warning(routing_key: bytes) -> DefaultsWarning:
-    """Return this process's warning for the bucket of a key."""
-    return _defaults_warning(routing_key.partition(SEPARATOR)[0])
 
 
 def warn_of_doubtful_removals(key: str | bytes, values: Sequence[Sibling], now_ms: int) -> None:

@@ -18,16 +18,15 @@ from dynamo_py.causality.field_changes import (
     Baseline,
     FieldChange,
     baseline_of,
-    changed_fields,
     digests_of,
     split_context,
 )
-from dynamo_py.causality.field_merge import members_of, merged_by_field
-from dynamo_py.causality.field_times import all_changed_at, field_id
+from dynamo_py.causality.field_merge import members_of
+from dynamo_py.causality.field_times import all_changed_at
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.updates.by_field.access import KeyAccess
 from dynamo_py.client.updates.by_field.edits import READ_AGAIN, ValueEdit, edit_of
-from dynamo_py.client.updates.by_field.guesses import defaults_warning, warn_of_missing_hashes
+from dynamo_py.client.updates.by_field.guesses import warn_of_missing_hashes
 from dynamo_py.client.updates.by_field.reads import (
     StoredVersion,
     digests_of_stored,
@@ -45,11 +44,6 @@ from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.reasons.overruled import overruled_by_property
 
 log = get_logger("dynamo_py.client.updates.by_field.puts")
-
-CHECK_S_MAX = 1.0
-"""Maximum time for the read by which a put that has already succeeded checks its defaults."""
-_NOTHING = Baseline(all_changed_at(0), {})
-"""The baseline of a key that has never had a value."""
 
 
 class PreparedPut(NamedTuple):
@@ -128,28 +122,7 @@ async def _baseline_of_creation(key: KeyAccess) -> Baseline:
         is_missing = not live_values(record, reply.now_ms)
         if is_missing and (deleted := baseline_of(record, (), digests_of)):
             return deleted
-    return _NOTHING
-
-
-async def warn_if_defaults_replace(key: KeyAccess, codec: Codec, value: Any, data: bytes) -> None:
-    """Warn if the defaults in a put without a context have replaced its siblings' contents.
-
-    Such a put changes every field. Call this after it has stored ``data`` beside other siblings.
-    """
-    if codec.model is None or (warning := defaults_warning(key.key)).is_logged:
-        return
-    with suppress(DynamoError):  # The put has succeeded, so its check must not fail it.
-        if not (edit := edit_of(codec, _NOTHING, value, data)) or not edit.defaults:
-            return
-        reply = await key.get(min(key.left_s(), CHECK_S_MAX))
-        others = [
-            each for each in live_values(record_in(reply), reply.now_ms) if each.value != data
-        ]
-        for merged in merged_by_field(others):
-            stored = digests_of_stored(codec, merged.value or b"") or {}
-            replaced = edit.defaults & changed_fields(stored, codec.stored_digests(data) or {})
-            names = members_of(merged.value or b"") or {}
-            warning.log([name for name in names if field_id(name) in replaced & stored.keys()])
+    return Baseline(all_changed_at(0), {})
 
 
 def _prepared(
