@@ -140,6 +140,11 @@ class Retrier:
         routing = self._router.routing
         return routing is not None and routing.is_single_node and not routing.has_other_regions
 
+    def _may_undo_later_change(self, message: Message) -> bool:
+        """Return whether a late attempt could overtake other changes, and has no write id."""
+        is_probed = DECLARED[type(message)].delivery.is_probed and not self._has_only_one_node()
+        return is_probed and changes_state(message)
+
     async def _after_probe(
         self, address: str, message: Message, wait_s: float, deadline: float, until_s: float
     ) -> Message:
@@ -242,7 +247,7 @@ class Retrier:
                 failure = error
             else:
                 self._router.answered(address)
-                if unknown_attempts and _may_undo_later_change(message):
+                if unknown_attempts and self._may_undo_later_change(message):
                     log_repeated_change(type(message).__name__)
                 return reply
 
@@ -416,11 +421,6 @@ def _is_for_arbiter(message: Message) -> bool:
     if isinstance(message, Get | Put):
         return message.needs_arbiter or (isinstance(message, Put) and bool(message.data_type))
     return DECLARED[type(message)].delivery.has_rounds
-
-
-def _may_undo_later_change(message: Message) -> bool:
-    """Return whether a node could not recognize a late attempt, for lack of a write id."""
-    return DECLARED[type(message)].delivery.is_probed and changes_state(message)
 
 
 def _is_too_old(error: DynamoError, message: Message) -> bool:
