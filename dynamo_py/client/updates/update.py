@@ -83,8 +83,10 @@ from dynamo_py.errors import (
 )
 from dynamo_py.resolve import Resolver
 from dynamo_py.runtime.backoff import Backoff
+from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.wire.client import values as wire
 from dynamo_py.wire.client.buckets import BucketProperties
+from dynamo_py.wire.terms import HEADER_INDEX
 
 TICK_S = 0.001
 """Added to a wait that should last until the timeout, so that rounding cannot end it early."""
@@ -94,6 +96,12 @@ ABANDONED_POLL_S = 0.05
 """Maximum interval at which a get checks whether the write of a cancelled update has ended."""
 _FORMAT_FIELDS = (TIMES_FIELD, TYPE_FIELD, "ce")
 """The named fields that hold only for the old value's bytes. The last is its Content-Encoding."""
+DROPPED_TERMS = (
+    "siblings have different X-Riak-Index headers, and an update keeps the newest ones: write the"
+    " key again over HTTP if they do not fit the merged value"
+)
+
+log = get_logger("dynamo_py.client.updates.update")
 
 _changing: ContextVar[Ticket | None] = ContextVar("changing", default=None)
 """The update whose ``change`` function is currently running in this thread or task."""
@@ -596,18 +604,26 @@ def unchanged_draft(found: Fetched, read: wire.Fetched, *, checks_expiry: bool =
     expires_ms = None
     if found.exists:  # An exact time also keeps the bucket's TTL away from a permanent value.
         expires_ms = read.now_ms + left_ms if left_ms else NEVER_EXPIRES
-    metadata = _metadata(record, read.now_ms) if found.exists and record.siblings else {}
+    metadata = _metadata(found, record, read.now_ms) if found.exists and record.siblings else {}
     context = plain_context(found)
     return Draft(None, left_ms, context, expiry_seen, expires_ms, checks_expiry, None, metadata)
 
 
-def _metadata(record: Record, now_ms: int) -> dict[str, bytes]:
+def _metadata(found: Fetched, record: Record, now_ms: int) -> dict[str, bytes]:
     """Return the named fields of the newest value, or those that a merge by field shows."""
     every = [each.value_fields for each in live_values(record, now_ms)]
     kept = every if any(TIMES_FIELD in each for each in every) else every[-1:]
-    return {
+    metadata = {
         name: data for each in kept for name, data in each.items() if name not in _FORMAT_FIELDS
     }
+    is_newest_chosen = found.chosen and found.chosen[0] is found.siblings[-1]
+    if len(every) > 1 and not is_newest_chosen:
+        terms = (
+            item for each in every for item in each.items() if item[0].startswith(HEADER_INDEX)
+        )
+        if any(metadata.get(name) != data for name, data in terms):
+            log.warning(DROPPED_TERMS, key=found.key)
+    return metadata
 
 
 def _refuse_data_type(found: Fetched) -> None:

@@ -60,6 +60,20 @@ def test_an_update_keeps_the_headers_of_all_siblings_that_merge_by_field(node, a
     assert stored_headers(ask, key) == HEADERS
 
 
+@pytest.mark.parametrize("resolver", [None, "fields", "last_write_wins"])
+@pytest.mark.parametrize("city", ["oslo", "rome"])
+def test_an_update_warns_if_it_drops_the_index_term_of_a_sibling(node, ask, resolver, city, caplog):
+    name = f"terms-{resolver}-{city}"
+    node.store.admin.set_bucket(name, codec="json", resolver=resolver)
+    for number, term in enumerate(("oslo", city)):
+        headers = {"Content-Type": "application/json", "X-Riak-Index-city_bin": term}
+        ask("PUT", f"/buckets/{name}/keys/k", b'{"n":%d}' % number, **headers)
+    options = {} if resolver else {"resolve": lambda values: values[0]}
+    node.store.bucket(name).update("k", lambda old: old | {"m": 1}, **options)
+    is_dropped = city != "oslo" and resolver != "last_write_wins"
+    assert ("different X-Riak-Index headers" in caplog.text) == is_dropped
+
+
 @pytest.mark.parametrize("ttl", [None, 1000])
 def test_a_transaction_keeps_the_headers_of_the_value_that_it_has_read(node, ask, ttl):
     bucket, key = node.store.bucket("strong/kept", codec="json"), f"ann-{ttl}"
