@@ -140,11 +140,6 @@ class Retrier:
         routing = self._router.routing
         return routing is not None and routing.is_single_node and not routing.has_other_regions
 
-    def _may_undo_later_change(self, message: Message) -> bool:
-        """Return whether a late attempt could overtake other changes, and has no write id."""
-        is_probed = DECLARED[type(message)].delivery.is_probed and not self._has_only_one_node()
-        return is_probed and changes_state(message)
-
     async def _after_probe(
         self, address: str, message: Message, wait_s: float, deadline: float, until_s: float
     ) -> Message:
@@ -246,10 +241,15 @@ class Retrier:
             except DynamoError as error:
                 failure = error
             else:
-                self._router.answered(address)
-                if unknown_attempts and self._may_undo_later_change(message):
-                    log_repeated_change(type(message).__name__)
+                self._note_success(address, message, unknown_attempts)
                 return reply
+
+    def _note_success(self, address: str, message: Message, unknown_attempts: int) -> None:
+        """Record a retry's reply. Warn if nodes could not recognize a late attempt."""
+        self._router.answered(address)
+        is_probed = DECLARED[type(message)].delivery.is_probed and not self._has_only_one_node()
+        if unknown_attempts and is_probed and changes_state(message):
+            log_repeated_change(type(message).__name__)
 
     def _note_outcome(
         self, address: str, message: Message, failure: DynamoError, started: float
