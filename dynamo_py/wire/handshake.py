@@ -94,7 +94,6 @@ def hello_from_peer(
     watermark: int = 0,
     *,
     progress: int = 0,
-    purged_with: bytes = b"",
 ) -> Hello:
     """Return the `Hello` that this node sends when it connects to the node at ``address``.
 
@@ -103,7 +102,7 @@ def hello_from_peer(
     other, and the other node must shut down because its rank is lower. ``watermark`` is this node's
     watermark for ``member``: the member's count of commits at its last tombstone collection or
     withdrawal. A data directory with fewer commits may hold values that have since been deleted.
-    `Terms` describes the other arguments.
+    `Terms` describes ``progress``.
     """
     return Hello(
         PROTOCOL_VERSION,
@@ -120,7 +119,6 @@ def hello_from_peer(
             standing=standing,
             watermark=watermark,
             progress=progress,
-            purged_with=purged_with,
         ),
     )
 

@@ -23,7 +23,7 @@ from dynamo_py.background.recovery.rollback_detection import (
 )
 from dynamo_py.background.recovery.rollback_inquiry import SHORT_WAIT_S
 from dynamo_py.cluster.failure_units import FailureUnits
-from dynamo_py.cluster.maps.members import MEMBER, MemberMap
+from dynamo_py.cluster.maps.members import MEMBER
 from dynamo_py.cluster.maps.regions import ONE_REGION
 from dynamo_py.cluster.view import DOWN, UP, NodeView
 from dynamo_py.errors import DiskFull, NodeUnavailable, StorageError
@@ -103,7 +103,7 @@ class Members:
         self.view.has_reported_below = lambda node, level: (
             node in self.view.nodes and self.view.nodes[node].is_known_to_lack(level)
         )
-        self.view.members = MemberMap()
+        self.view.members = {}
         self.view.units = FailureUnits(dict.fromkeys(self.ids, ""), 3)
         self.view.units_in = lambda region: self.view.units
         self.view.preference_list = lambda partition: SimpleNamespace(primaries=())

@@ -152,60 +152,6 @@ def test_a_machine_stops_if_all_others_were_removed_before_its_snapshot(sisters,
     Simulation(seed, machines=machines, partitions=8, forget_after_s=forget_after_s).run(main)
 
 
-async def catch_up(sim, numbers):
-    """Write until the rolled-back nodes have more progress than the others have recorded."""
-    others = [node for k, node in sim.nodes.items() if k not in numbers]
-
-    def is_behind(node):
-        recorded = max(other.membership.progress_of(node.view.me) for other in others)
-        return node.progress.now <= recorded + 100
-
-    await until(lambda: all(k in sim.nodes and is_serving(sim.nodes[k]) for k in numbers))
-    while any(is_behind(sim.nodes[k]) for k in numbers):
-        await embedded(sim, 1).bucket("later").overwrite("k", b"")
-
-
-async def restart_all(sim, numbers):
-    await trio.sleep(2)
-    for k in numbers:
-        sim.crash(k), sim.restart(k)
-    await trio.sleep(5)
-
-
-@pytest.mark.parametrize("is_restarted", [False, True])
-def test_all_sisters_stop_after_a_purge_although_their_progress_has_caught_up(is_restarted):
-    async def main(sim):
-        snapshots = await snapshot_with_keys(sim)
-        await add_machines(sim, "b", "c")
-        await change_keys(sim)
-        sim.split(snapshots, sim.numbers_on("b", "c"))
-        roll_back(sim, snapshots)
-        await catch_up(sim, [1, 2])
-        if is_restarted:
-            await restart_all(sim, snapshots)
-        sim.heal()
-        await assert_stops_and_rejoins_empty(sim, [1, 2])
-
-    Simulation(machines={"a": 2}, partitions=8, forget_after_s=2.0).run(main)
-
-
-def test_a_rollback_past_a_purge_is_noticed_after_the_join_of_a_new_machine():
-    async def main(sim):
-        snapshots = await snapshot_with_keys(sim)
-        await add_machines(sim, "b", "c")
-        await change_keys(sim)
-        sim.split(snapshots, [3, 4])
-        roll_back(sim, snapshots)
-        await catch_up(sim, [1, 2])
-        sim.split([await join_through_node_1(sim, "d")], [3, 4])
-        await trio.sleep(10)
-        sim.heal()
-        await trio.sleep(15)
-        assert have_stopped(sim, [1, 2])
-
-    Simulation(machines={"a": 2}, partitions=8, forget_after_s=2.0).run(main)
-
-
 def test_all_sisters_stop_if_their_old_directories_differ_in_age():
     async def main(sim):
         snapshots = {}

@@ -217,6 +217,20 @@ def test_a_rollback_without_the_second_machine_warns(sizes, caplog):
     cluster(*sizes).run(main)
 
 
+def test_a_staged_sister_cannot_rule_out_a_rollback(caplog):
+    async def main(sim):
+        sim.add_machine("a", 1, is_staged=True)
+        await trio.sleep(5)
+        sim.power_off("a"), sim.power_off("b")
+        for k in (1, 4, 2):
+            sim.restart(k)
+            await trio.sleep(0.5)
+        await trio.sleep(10)
+
+    cluster(2, 1).run(main)
+    assert UNCHECKED in caplog.text
+
+
 @pytest.mark.parametrize("restarted", [[1], [1, 2]])
 def test_the_larger_machine_restarts_alone_and_warns_only_if_all_its_nodes_do(restarted, caplog):
     async def main(sim):

@@ -47,7 +47,6 @@ from dynamo_py.background.recovery.reporter import ProgressReporter
 from dynamo_py.background.recovery.rollback_inquiry import RollbackInquiry
 from dynamo_py.background.recovery.sponsors import Sponsors
 from dynamo_py.background.recovery.stored_reports import StoredReports
-from dynamo_py.cluster.joining.strangers import other_machines
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.requests.coordinator.replicas.peers import Peers
@@ -156,6 +155,7 @@ class RollbackDetection:
 
     async def _check_directory(self) -> None:
         """Repeat the steps until no late reply has changed the verdict, and store the result."""
+        elsewhere = self._on_other_machines()  # A member that is found later may not be asked.
         while True:
             verdict = await self._reach_verdict()
             await self._recover(verdict)
@@ -164,18 +164,20 @@ class RollbackDetection:
             if rules.is_same_finding(verdict, latest):
                 break
         await self._submit_result(latest).wait()
-        self._warn_if_unwitnessed()
-
-    def _warn_if_unwitnessed(self) -> None:
-        """Warn if the check has ended without an answer from another machine."""
-        view, facts = self._view, self._answers.facts()
-        others = other_machines(view, view.me) & view.local_nodes.keys()
-        if rules.is_unwitnessed(facts, others):
+        elsewhere &= self._view.local_nodes.keys()
+        if rules.is_unwitnessed(self._answers.facts(), elsewhere):
             log.warning(
                 "rollback not ruled out: no other machine has answered. If this machine was"
                 " restored from a snapshot, it serves old values: stop it until the other is up",
-                nodes=sorted(map(view.name_of, others)),
+                nodes=sorted(map(self._view.name_of, elsewhere)),
             )
+
+    def _on_other_machines(self) -> set[bytes]:
+        members = self._view.local_nodes
+        own = members.get(self._view.me)
+        if own is None or not own.machine:  # Without sisters, any answer is from another machine.
+            return set()
+        return {node for node, each in members.items() if each.machine != own.machine}
 
     def _verdict(self) -> rules.StartVerdict:
         return rules.verdict(

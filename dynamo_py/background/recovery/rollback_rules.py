@@ -302,14 +302,17 @@ def verdict(facts: StartFacts, *, is_region_open: bool, holds_replicas: bool) ->
     )
 
 
-def is_unwitnessed(facts: StartFacts, other_machines: Set[bytes]) -> bool:
-    """Return whether the members on ``other_machines`` are all silent, and no sister can vouch.
+def is_unwitnessed(facts: StartFacts, elsewhere: Set[bytes]) -> bool:
+    """Return whether the members on other machines are all silent, and no sister can vouch.
 
     The larger of two machines has a majority on its own, but its nodes are rolled back together.
     """
-    # A sister that is running has this node's reports, or has warned at its own start.
-    are_sisters_in_doubt = all(each.is_starting or each.filling for each in facts.reports.values())
-    return _are_all_silent(facts, other_machines) and are_sisters_in_doubt
+    # A sister that serves replicas has this node's reports, or has warned at its own start.
+    has_witness = any(
+        report.in_sync and not (report.is_starting or report.filling)
+        for report in facts.reports.values()
+    )
+    return _are_all_silent(facts, elsewhere) and not has_witness
 
 
 def is_same_finding(earlier: StartVerdict, later: StartVerdict) -> bool:

@@ -17,7 +17,6 @@ from dynamo_py.cluster.joining.joining import refuse_older_seed, refuse_seed_wit
 from dynamo_py.cluster.joining.ports import Ports
 from dynamo_py.cluster.joining.removal import Removal
 from dynamo_py.cluster.joining.second_cluster import SecondCluster
-from dynamo_py.cluster.joining.strangers import purged_with
 from dynamo_py.cluster.maps.regions import DEFAULT_NAME
 from dynamo_py.cluster.membership import Membership
 from dynamo_py.config import NodeConfig
@@ -184,16 +183,14 @@ class Handshakes:
         if address in self._links.guessed:
             # Any node may have that endpoint now, and must not take these facts to be about itself.
             return hello_from_peer(identity)
-        view = self._membership.view
-        watermark_of = self._second_cluster.watermark_of
+        name = self._membership.view.name_of(member)
         return hello_from_peer(
             identity,
             address,
-            view.name_of(member),
+            name,
             standing,
-            watermark_of(member),
+            self._second_cluster.watermark_of(member),
             progress=self._membership.progress_of(member),
-            purged_with=purged_with(view, member, watermark_of),
         )
 
     def node_at(self, address: str) -> bytes | None:

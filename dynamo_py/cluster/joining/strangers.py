@@ -5,9 +5,6 @@ later, from a *stranger*: a member that the node's directory did not list at the
 stranger's `Hello` says how much progress of this node it has recorded. If that is more than the
 store has made, the directory is an old copy, and the node stops (`second_cluster`).
 
-New writes can make up for the lost progress. So the `Hello` also names a participant of a purge.
-All members know each other in a purge, so a node that does not know this one is an old copy too.
-
 An unknown member alone proves nothing, because it may have joined while this node was down.
 """
 
@@ -23,7 +20,6 @@ from dynamo_py.errors import NodeUnavailable
 from dynamo_py.net.links.links import Links
 from dynamo_py.runtime.fan_out import fan_out
 from dynamo_py.wire.levels import Terms
-from dynamo_py.wire.peer.membership import MemberEntry
 
 SEEDS_S = 1.0
 """Maximum time for which a starting node waits to hear from its seeds."""
@@ -62,9 +58,7 @@ class Strangers:
         # A call to a mere address, such as a seed, says nothing about this node. A sender without
         # terms, such as release 0.1, names neither its process nor a member.
         is_meant_for_me = terms.member == view.name_of(view.me) or not terms.process
-        is_behind = max(terms.progress, terms.watermark) > self._progress()
-        has_lost_purge = bool(terms.purged_with) and view.members.get(terms.purged_with) is None
-        if (is_behind or has_lost_purge) and is_meant_for_me:
+        if max(terms.progress, terms.watermark) > self._progress() and is_meant_for_me:
             self._evidence = self._evidence or Evidence(name, terms.peer_address)
             self._accused.set()
         elif is_meant_for_me:
@@ -104,23 +98,5 @@ class Strangers:
                 await fan_out(hear_from, seeds)
 
 
-def purged_with(view: ClusterView, member: bytes, watermark_of: Callable[[bytes], int]) -> bytes:
-    """Return `Terms.purged_with` for a call to ``member``, or empty bytes if there is none."""
-    if view.members.has_neighbourhoods:  # A purge then involves only some of the members.
-        return b""
-    return min(filter(watermark_of, other_machines(view, member)), default=b"")
-
-
-def other_machines(view: ClusterView, member: bytes) -> set[bytes]:
-    """Return the members of all regions that are not on the machine of ``member``."""
-    own = view.members.get(member)
-    machine = own and _machine_of(own)
-    return {each.node for each in view.members.present if _machine_of(each) != machine}
-
-
 def _is_one_machine(view: ClusterView) -> bool:
-    return len(set(map(_machine_of, view.members.present))) == 1
-
-
-def _machine_of(member: MemberEntry) -> tuple[str, str]:
-    return member.region, member.machine or member.name
+    return len({(each.region, each.machine or each.name) for each in view.members.present}) == 1
