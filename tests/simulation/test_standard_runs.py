@@ -115,6 +115,12 @@ def test_extended_sessions_break_no_promise(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [280044, 290006])
+def test_n_changes_in_time_although_a_node_is_far_away(seed):
+    assert faults_of(StandardRun(seed, duration_s=12.0, topology="replicas"))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(("topology", "seed"), [("replicas", 3), ("regions", 2)])
 def test_transactions_break_no_promise(topology, seed):
     run = StandardRun(seed, duration_s=10.0, workloads="transactions", topology=topology)
