@@ -103,12 +103,6 @@ def _is_settled(node: Node) -> bool:
     return node.is_ready and (has_finished_transfers or has_member_down) and not is_switch_due(view)
 
 
-def replica_steps_left(nodes: Iterable[Node]) -> int:
-    """Return the largest number of steps that a region still needs to reach its target N."""
-    regions = (node.view.regions[node.view.region] for node in nodes)
-    return max((abs(each.target.replicas - each.current.replicas) for each in regions), default=0)
-
-
 def awaits_unplanned_token(nodes: Collection[Node]) -> bool:
     """Return whether a node expects its first token, although no owner plans to give it one.
 

@@ -52,7 +52,7 @@ from dynamo_py.testing.conditions import (
     Conditions,
     draw_conditions,
 )
-from dynamo_py.testing.convergence import awaits_unplanned_token, replica_steps_left
+from dynamo_py.testing.convergence import awaits_unplanned_token
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import COPY, CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
@@ -121,9 +121,6 @@ SETTLE_S = 6.0
 """Time after the last fault by which all earlier operations have finished."""
 HEALED_S = 30.0
 """Maximum time after the last fault until the nodes must agree and the replicas must be equal."""
-REPLICA_STEP_S = 15.0
-"""Additional time for each further step of N. A step costs a distant node some round trips for each
-of its partitions."""
 AFTER_LOSS_S = 3.0
 """Duration of each period of requests that follows the removal of a lost region."""
 POLL_S = 0.5
@@ -730,8 +727,7 @@ class _Execution:
         await trio.sleep(SETTLE_S)
         # The condition spans all nodes, so no single event marks it.
         problems = self._recovery_problems()
-        steps_s = REPLICA_STEP_S * max(0, replica_steps_left(self.sim.nodes.values()) - 1)
-        for limit_s in (HEALED_S + steps_s, HEALED_S + steps_s + STALLED_S):
+        for limit_s in (HEALED_S, HEALED_S + STALLED_S):
             while problems and trio.current_time() < healed_s + limit_s:
                 await trio.sleep(POLL_S)
                 problems = self._recovery_problems()
