@@ -552,10 +552,11 @@ class _PageReader:
             for node, log in logs.items()
             if log is not LogState.LATE and not self._was_absent(partition, node)
         )
+        proven = [node for node in logs if not self._is_disqualified(partition, node)]
         return verdict_of(
             list(logs.values()),
             is_strict=self._asked.for_backup,
-            has_witness=self._sweep.has_witness(partition, candidates),
+            has_witness=self._sweep.has_witness(partition, candidates, proven),
         )
 
     def _would_lack_witness(self, logs: dict[bytes, LogState]) -> bool:
@@ -712,7 +713,19 @@ class _PageReader:
         # The cursor has no details for this partition, so judge by the whole previous sweep.
         if partition not in sweep.last_read and not sweep.was_present(partition, node):
             return sweep.has_joined_last_sweep(node)
-        return partition not in sweep.unwitnessed and not self._was_absent(partition, node)
+        return not (self._is_disqualified(partition, node) or self._was_absent(partition, node))
+
+    def _is_disqualified(self, partition: int, node: bytes) -> bool:
+        """Return whether the partition is ``unwitnessed``, and the node's log is no exception.
+
+        A log that missed the last read may have moved to a node that took part in it. So such a
+        node counts only if it still has its own log. A silent node may yet report that.
+        """
+        sweep, listed = self._sweep, self._lists.get(node)
+        if partition not in sweep.unwitnessed:
+            return False
+        has_own_log = listed is None or partition in listed.unmoved
+        return not (has_own_log and sweep.was_present(partition, node))
 
     def _was_absent(self, partition: int, node: bytes) -> bool:
         """Return whether a node's listing shows that its log missed the partition's last read.
@@ -889,8 +902,7 @@ class _PageReader:
         """Return the primaries for which the next sweep can tell by itself if they are witnesses.
 
         For any other primary, `Sweep.defer` may have to mark the partition as ``unwitnessed`` in
-        the cursor. That mark applies to the whole partition, so it also disqualifies the real
-        witnesses.
+        the cursor. That mark also disqualifies a real witness whose log has moved since.
         """
         time = self._sweep.last_read_of(partition)
         primaries = self._view.route(partition).primaries

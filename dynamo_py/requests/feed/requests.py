@@ -243,7 +243,7 @@ class LogRequests:
         restored = log.last_restore(asked.prefix)
         counted = self._counted(asked.cut, snapshots)
         uncut = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
-        absent = self._absent_at(last_read, asked.promised)
+        unmoved = self._unmoved_since(last_read)
         earliest = min((since for _, _, since in asked.partitions), default=asked.until)
         return ChangedKeys(
             listing.keys,
@@ -254,25 +254,27 @@ class LogRequests:
             trimmed,
             restored,
             uncut,
-            absent,
+            self._absent_at(unmoved, asked.promised),
             log.downtimes_after(earliest),
             gaps,
+            unmoved=list(unmoved),
         )
 
-    def _absent_at(self, times: dict[int, int], promised: int) -> list[int]:
-        """Return the partitions whose log this node owned at their time, but did not serve.
+    def _unmoved_since(self, times: dict[int, int]) -> dict[int, int]:
+        """Return the partitions of ``times`` whose log has not moved here since their time."""
+        coverage = self._log.coverage
+        return {
+            partition: time
+            for partition, time in times.items()
+            if partition in coverage and coverage[partition].taken_over < time
+        }
 
-        ``times`` has the time of the reader's last read of each partition.
-        """
+    def _absent_at(self, times: dict[int, int], promised: int) -> list[int]:
+        """Return the partitions whose last read, at their time in ``times``, this node missed."""
         # This node has missed a read if it was down, or if the read followed its last reply to the
         # reader. The second test finds a node that hung or was cut off, which has no downtime.
         outages = {at for at in set(times.values()) if at > promised or self._log.was_down_at(at)}
-        coverage = self._log.coverage
-        return [
-            partition
-            for partition, time in times.items()
-            if time in outages and partition in coverage and coverage[partition].taken_over < time
-        ]
+        return [partition for partition, time in times.items() if time in outages]
 
     def _snapshot(self, cut: bytes, partition: int, prefix: bytes) -> PartitionSnapshot | None:
         if partition >= self._view().ring.partitions:

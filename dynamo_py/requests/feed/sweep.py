@@ -244,11 +244,12 @@ class Sweep:
         for node in nodes:
             attended = self._attended(partitions, node, reads, plain)
             # The cursor omits the attendance of a node that has missed a whole sweep in which no
-            # partition waited, and of a healthy node.
+            # partition waited, and of a healthy node that does not have to prove it is a witness.
             if node in following.nodes:
                 is_implied = not (attended or following.partitions)
             else:
-                is_implied = node not in listed and attended.bit_count() == len(partitions)
+                is_healthy = node not in listed and attended.bit_count() == len(partitions)
+                is_implied = is_healthy and not following.unwitnessed
             if not (is_implied or node in older):
                 attendance[node] = attended
         following.attendance = attendance
@@ -313,6 +314,8 @@ class Sweep:
             return True
         if node in backlog.attendance:
             return self.was_present(partition, node)
+        if partition in backlog.unwitnessed:  # Some node that is not skipped has missed the read.
+            return False
         # The cursor has no attendance for this node, for example because release 0.4 has issued it.
         # A skipped node still counts if its log resumes at the same time as the waiting partition,
         # which has then not advanced without it, unless its last answer was before that read.
@@ -354,12 +357,17 @@ class Sweep:
         """Return whether the node has answered at least the first page of the previous sweep."""
         return not self.was_skipped(node) or self._backlog.promises.get(node) == self.position.since
 
-    def has_witness(self, partition: int, nodes: Iterable[bytes]) -> bool:
-        """Return whether one of ``nodes`` took part when the partition was last read."""
+    def has_witness(
+        self, partition: int, nodes: Iterable[bytes], proven: Container[bytes] = ()
+    ) -> bool:
+        """Return whether one of ``nodes`` took part when the partition was last read.
+
+        If the partition is `unwitnessed`, only the nodes in ``proven`` can count.
+        """
         if not self.last_read_of(partition):
             return True  # The reader has seen no state that could be lost.
         if partition in self._backlog.unwitnessed:
-            return False
+            nodes = (node for node in nodes if node in proven)
         return any(
             self._attended_previous_read(partition, node)
             and not self._missed_start(partition, node)

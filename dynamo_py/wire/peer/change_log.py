@@ -51,7 +51,7 @@ class ListingEnd(NamedTuple):
     """The last listed key of that partition, or None if all keys up to ``ceiling`` are listed."""
 
 
-@message(157, since=3, fields_before=(9, 9, 9, 9))
+@message(157, since=3, fields_before=(9, 9, 9, 9, 12, 12))
 class ChangedKeys(Message, frozen=True):
     """The reply to `ListChanges`.
 
@@ -91,6 +91,9 @@ class ChangedKeys(Message, frozen=True):
     end."""
     is_other_ring: bool = False
     """Whether the node has listed nothing, because its ring differs from the request's ``arc``."""
+    unmoved: list[Counter] = []
+    """The partitions in `ListChanges.last_read` whose log this node has had since before that read.
+    If the node took part in the read, so did this log."""
 
 
 class ListedArc(NamedTuple):
