@@ -3,6 +3,7 @@
 An ordinary get may return a write that only one replica has, and the next get may miss that
 replica. A feed would then show an older state after a newer one. So if fewer than a majority of the
 replicas have a key's merged record, it is written back before it is shown (Attiya et al. 1995).
+As for a write, a majority on a single machine is not enough.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from dynamo_py.causality.siblings import merge_all
 from dynamo_py.errors import Damaged
 from dynamo_py.requests.coordinator.replicas.cuts import (
     CutLost,
+    can_choose,
     check_released,
     is_on_majority,
     proposal_in_cut,
@@ -44,8 +46,8 @@ class _Unsettled(NamedTuple):
     put: ReplicaPut
     behind: list[bytes]
     """The in-sync replicas that lack the record."""
-    missing: int
-    """The number of these replicas that have to store it."""
+    holders: list[bytes]
+    """The in-sync replicas that have it."""
 
 
 async def read_states(
@@ -153,8 +155,7 @@ class _Merger:
         partition, key = address
         copies, route = self._copies[address], self._view.route(partition)
         in_sync = copies.keys() - self._unfit[partition] if self._unfit else copies.keys()
-        quorum = majority(len(route.primaries))
-        if len(in_sync) < quorum:
+        if not can_choose(in_sync, route.machines):
             if self._damaged.count(address) == len(route.primaries):
                 name = text_or_bytes(key.partition(SEPARATOR)[2])
                 raise Damaged(f"every replica of {name!r} is damaged: write the key again")
@@ -168,11 +169,10 @@ class _Merger:
         merged = merge_all(decoded.values())
         encoded = encode_record(merged)
         behind = sorted(node for node in in_sync if decoded.get(node) != merged)
-        up_to_date = len(in_sync) - len(behind)
-        missing = quorum - up_to_date
-        if missing > 0:
+        holders = [node for node in in_sync if node not in behind]
+        if not can_choose(holders, route.machines):
             put = ReplicaPut(partition, key, route.placement_digest, encoded, is_repair=True)
-            self.unsettled.append(_Unsettled(put, behind, missing))
+            self.unsettled.append(_Unsettled(put, behind, holders))
         return encoded
 
 
@@ -188,8 +188,8 @@ async def _write_back(rounds: Rounds, unsettled: Sequence[_Unsettled]) -> set[in
     # A replica that is not in sync (`non_voting`) does not count towards the majority.
     unfit = {(node, puts[node][at].partition) for node in acks for at in acks[node].non_voting}
     failed = set()
-    for put, behind, missing in unsettled:
+    for put, behind, holders in unsettled:
         stored = [node for node in behind if node in acks and (node, put.partition) not in unfit]
-        if len(stored) < missing:
+        if not can_choose([*holders, *stored], rounds.view.route(put.partition).machines):
             failed.add(put.partition)
     return failed
