@@ -9,7 +9,7 @@ from dynamo_py.requests.strong.ballots import Promise
 from dynamo_py.runtime.callbacks import ignore
 
 
-async def _take_over(source: bytes, partitions: Any) -> Any:
+async def _take_over(source: bytes, partitions: Any, *, at_once: int = 1) -> Any:
     return partitions
 
 

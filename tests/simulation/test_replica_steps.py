@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import random
+from itertools import pairwise
 
 import pytest
 import trio
 
+from dynamo_py.background.copying.departing_logs import DepartingLogs
 from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
+from dynamo_py.cluster.changes.replica_count import is_handing_over
+from dynamo_py.errors import NodeUnavailable
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.monitors.durability import DurabilityMonitor
@@ -73,3 +77,83 @@ def test_a_step_up_copies_no_partition_that_moving_tokens_make_unnecessary(monke
 
     monkeypatch.setattr(TransferReceiver, "prefetch", record)
     Simulation(1, nodes=4, replicas=2, partitions=16).run(main)
+
+
+@pytest.mark.slow
+def test_a_distant_node_does_not_step_down_partition_by_partition():
+    partitions, round_trip_s = 64, 0.15
+
+    async def main(sim):
+        strong = sim.store.bucket("strong/b")
+        for key in numbered("k", 2 * partitions):  # Most partitions get Paxos state.
+            await strong.overwrite(key, b"x")
+        sim.slow(3, delay_s=round_trip_s / 2)
+        await sim.store.admin.set_replicas(2, force=True)
+        logs_s = await time_until(sim, is_handing_over)
+        handover_s = await time_until(sim, lambda count: not is_handing_over(count))
+        # The distant node keeps two thirds of the partitions. One after another, each log would
+        # take at least two round trips, and so would the Paxos state of the two other primaries.
+        in_turn_s = 2 / 3 * partitions * 2 * round_trip_s
+        assert logs_s < in_turn_s
+        assert handover_s < 0.75 * in_turn_s  # Some partitions have no Paxos state.
+
+    Simulation(1, nodes=3, partitions=partitions).run(main)
+
+
+async def time_until(sim, is_reached):
+    """Return how long it takes until the first node's current N satisfies ``is_reached``."""
+    started_s, node = sim.now, sim.nodes[1]
+    with trio.fail_after(60):
+        while not is_reached(node.view.regions[node.view.region].current):  # noqa: ASYNC110
+            await trio.sleep(0.1)
+    return sim.now - started_s
+
+
+def test_concurrent_copies_of_logs_fetch_one_page_at_a_time(monkeypatch):
+    fetch, periods = DepartingLogs._page, []
+
+    async def record(*args):
+        started_s = trio.current_time()
+        page = await fetch(*args)
+        if page.entries:
+            periods.append((started_s, trio.current_time()))
+        return page
+
+    async def main(sim):
+        await sim.store.bucket("b").overwrite_many(dict.fromkeys(numbered("k", 128), b"x"))
+        sim.crash(1)
+        sim.host(1).disk.wipe()  # Only this node's logs are short, so only this node copies.
+        sim.restart(1)
+        await sim.wait_converged()
+        sim.slow(1, delay_s=0.05)
+        monkeypatch.setattr(DepartingLogs, "_page", record)
+        await sim.store.admin.set_replicas(1, force=True)
+        await time_until(sim, is_handing_over)
+        assert len(periods) >= 4
+        assert all(ended_s <= next_s for (_, ended_s), (next_s, _) in pairwise(periods))
+
+    Simulation(1, nodes=2, replicas=2, partitions=16).run(main)
+
+
+def test_a_failed_copy_of_a_log_delays_the_step_but_cancels_no_other_copy(monkeypatch):
+    extend, started, finished = DepartingLogs.extend, [], []
+    is_repaired = trio.Event()
+
+    async def extend_or_fail(logs, partition, source):
+        if partition == PARTITIONS // 2 and not is_repaired.is_set():
+            raise NodeUnavailable("planted")
+        started.append(partition)
+        await extend(logs, partition, source)
+        finished.append(partition)
+
+    async def main(sim):
+        sim.slow(1, delay_s=0.05)
+        await sim.store.admin.set_replicas(1, force=True)
+        await trio.sleep(5)
+        assert sim.nodes[1].view.ring.replicas == 2
+        is_repaired.set()
+        await time_until(sim, is_handing_over)
+        assert sorted(started) == sorted(finished)
+
+    monkeypatch.setattr(DepartingLogs, "extend", extend_or_fail)
+    Simulation(1, nodes=2, replicas=2, partitions=PARTITIONS).run(main)

@@ -115,8 +115,9 @@ def test_extended_sessions_break_no_promise(seed):
 
 
 @pytest.mark.long
-def test_n_changes_in_time_although_a_node_is_far_away():
-    assert faults_of(StandardRun(280044, duration_s=12.0, topology="replicas"))
+@pytest.mark.parametrize("seed", [280044, 290006])
+def test_n_changes_in_time_although_a_node_is_far_away(seed):
+    assert faults_of(StandardRun(seed, duration_s=12.0, topology="replicas"))
 
 
 @pytest.mark.long

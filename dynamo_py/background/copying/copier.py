@@ -111,18 +111,20 @@ class PartitionCopier:
         on_fetched: Callable[[list[int]], Awaitable[None]],
         *,
         is_urgent: bool = False,
+        paxos_at_once: int = 1,
     ) -> None:
         """Fetch ``partitions`` from ``source``, after this node has become their primary.
 
         ``on_fetched`` is called with each group of partitions that has been fetched. A partition
         whose exchange fails is left out, so that the caller tries it again. ``is_urgent`` bypasses
-        the throttle, because the partitions cannot serve meanwhile.
+        the throttle, because the partitions cannot serve meanwhile. The Paxos state is requested
+        for ``paxos_at_once`` partitions at a time.
         """
         await self._logs.follow_clock(source)
         sharing = self._displaced.share(source, {at: self._displaced.of(at) for at in partitions})
         asking = self._losses.ask(source, partitions)
         # This leaves out the partitions for which the source knows another placement.
-        taken = await self._proposals.take_over(source, partitions)
+        taken = await self._proposals.take_over(source, partitions, at_once=paxos_at_once)
         shared = await sharing()
         losses = await asking()
         self._losses.on_source(losses)

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
 import trio
@@ -60,6 +60,8 @@ SEARCH_MARGIN = timestamp_at(5000)
 """How far beyond the period of a fetched page the own log is searched for the page's keys. If a key
 is not found, readers receive it once more."""
 
+CONCURRENT_LOGS = 4
+"""Maximum number of logs that one job extends concurrently. Each needs several round trips."""
 CLEARED_ROWS = 32
 """Number of old rows of a log that are deleted per throttle permit."""
 TRANSFER_S_MAX = 1.0
@@ -121,6 +123,9 @@ class DepartingLogs:
         """The own coverage after each successful `extend`, by partition and source."""
         self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
         """One lock per partition, because each attempt clears the entries of the others."""
+        self._paging = trio.Lock()
+        """Held while `extend` fetches a page of entries. These pages share a link with the clients'
+        requests, which would wait behind all concurrent pages if the link is slow."""
         self._displaceable: dict[int, _Takeover] = {}
 
     def reset(self) -> None:
@@ -132,14 +137,19 @@ class DepartingLogs:
         own = self._log.coverage.get(partition)
         # A coverage is replaced whenever it changes, and the earlier result is then outdated.
         if own is None or self._finished.get((partition, source)) is not own:
-            self._finished[partition, source] = await self.inherit(partition, source)
+            extended = await self.inherit(partition, source, paging=self._paging)
+            self._finished[partition, source] = extended
 
     def is_extending(self, partition: int) -> bool:
         """Return whether `inherit` is running for the partition."""
         return partition in self._locks and self._locks[partition].locked()
 
-    async def inherit(self, partition: int, source: bytes) -> Coverage:
+    async def inherit(
+        self, partition: int, source: bytes, *, paging: trio.Lock | None = None
+    ) -> Coverage:
         """Make the partition's log cover all that ``source``'s covers, and return its coverage.
+
+        Each page of entries is fetched under the lock ``paging``, if it is given.
 
         Raises `DynamoError`.
         """
@@ -160,7 +170,7 @@ class DepartingLogs:
                 raise NodeUnavailable("some records could not be copied")
             if start < own.start:
                 await self._clear_before_start(partition, own)
-                start = await self._copy(partition, own, source, theirs)
+                start = await self._copy(partition, own, source, theirs, paging)
             elif (await self._page(source, partition, self._log.clock.now())).start > start:
                 # The source's log now starts later than before the exchange.
                 raise NodeUnavailable("the other node may have lost its records meanwhile")
@@ -311,7 +321,14 @@ class DepartingLogs:
                 entries.pack(partition, kept.entries)
         await self._log.wait_flushed()
 
-    async def _copy(self, partition: int, own: Coverage, source: bytes, theirs: LogEntries) -> int:
+    async def _copy(
+        self,
+        partition: int,
+        own: Coverage,
+        source: bytes,
+        theirs: LogEntries,
+        paging: trio.Lock | None,
+    ) -> int:
         """Store the source's entries, and return the time after which they are complete.
 
         Entries up to ``own.start`` keep their times. A later entry is logged with the current time,
@@ -320,7 +337,8 @@ class DepartingLogs:
         start = after = max(theirs.start, self._entries.trimmed)
         packed_until = 0
         while True:
-            page = await self._page(source, partition, after)
+            async with paging or nullcontext():
+                page = await self._page(source, partition, after)
             # A new downtime means that the source has restarted, and a crash may have undone the
             # exchange of records.
             if page.downtimes != theirs.downtimes:

@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from dynamo_py.background.context import BackgroundContext
-from dynamo_py.background.copying.departing_logs import DepartingLogs
+from dynamo_py.background.copying.departing_logs import CONCURRENT_LOGS, DepartingLogs
 from dynamo_py.background.peer_calls import ask
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError, InvalidRequest, ProtocolError
@@ -42,8 +42,6 @@ from dynamo_py.wire.peer.change_log import LogsTaken, OfferLogs
 
 OFFER_S = 0.25
 """Pause before the logs that a primary has not taken yet are offered again."""
-CONCURRENT_LOGS = 4
-"""Maximum number of logs that a primary takes at once. Each needs several round trips."""
 
 log = get_logger("dynamo_py.copying.former_logs")
 

@@ -10,18 +10,21 @@ node, because that guarantees that it accepts no more proposals under an older p
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Mapping
+from itertools import batched
 
-from dynamo_py.background.peer_calls import ask
+from dynamo_py.background.peer_calls import ANSWER_S, ask, send, wait_reply
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.errors import NodeUnavailable
+from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.requests.strong.proposals import Proposals
 from dynamo_py.storage.engine import KeyRange
 from dynamo_py.storage.replica.commits import Commits
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.anti_entropy import PartitionPlacement
-from dynamo_py.wire.peer.ballots import AskPromise, GetBallots
+from dynamo_py.wire.peer.ballots import AskPromise, GetBallots, Promised
 
 _ONLY_REPORT = 0
 """The ballot with which `AskPromise` only reads a node's promise and proposals."""
@@ -112,8 +115,10 @@ class ProposalHandover:
         await self.drop(partition, is_needed=lambda: self._view().is_primary(partition, view.me))
         return True
 
-    async def take_over(self, source: bytes, partitions: Collection[int]) -> Collection[int]:
-        """Copy the promises and proposals of ``partitions`` from ``source``.
+    async def take_over(
+        self, source: bytes, partitions: Collection[int], *, at_once: int = 1
+    ) -> Collection[int]:
+        """Copy the promises and proposals of ``partitions`` from ``source``, ``at_once`` at a time.
 
         Return the partitions for which that succeeded. For the other partitions, ``source`` knows a
         different placement. Raises `DynamoError`.
@@ -127,24 +132,29 @@ class ProposalHandover:
         asked = [PartitionPlacement(p, view.placement.digest(p)) for p in partitions]
         held = await ask(self._peers, view, source, GetBallots(asked))
         commits = Commits()
-        taken = []
         # The retry floor rejects the retries of writes whose stored results have been purged.
         self._proposals.floor.raise_to(held.retry_floor, commits.add())
-        for placed, ballot in zip(asked, held.ballots, strict=True):
-            if ballot is None:
-                continue  # The source knows a different placement.
-            taken.append(placed.partition)
-            # A source that has never promised a ballot has no proposals to fetch.
-            start: bytes | None = b"" if ballot else None
-            while start is not None:
-                request = AskPromise(*placed, _ONLY_REPORT, view.me, start)
-                page = await ask(self._peers, view, source, request)
+        ballots = list(zip(asked, held.ballots, strict=True))
+
+        def request(placed: PartitionPlacement, start: bytes) -> AwaitedReply:
+            message = AskPromise(*placed, _ONLY_REPORT, view.me, start)
+            return send(self._peers, view, source, message, wait_s=ANSWER_S)
+
+        # A source that has never promised a ballot has no proposals to fetch.
+        promised = [placed for placed, ballot in ballots if ballot]
+        for batch in batched(promised, at_once, strict=False):
+            pending = deque((placed, request(placed, b"")) for placed in batch)
+            while pending:
+                placed, reply = pending.popleft()
+                page = await wait_reply(reply, Promised)
                 self._proposals.adopt_seal(placed.partition, page.seal, commits.add())
                 on_commit = commits.add()
                 self._proposals.inherit(placed.partition, page.ballot, page.proposals, on_commit)
-                start = page.next_start
+                if page.next_start is not None:
+                    pending.append((placed, request(placed, page.next_start)))
         await commits.wait()
-        return taken
+        # The ballot is None if the source knows a different placement.
+        return [placed.partition for placed, ballot in ballots if ballot is not None]
 
 
 def _assert_handed_over(

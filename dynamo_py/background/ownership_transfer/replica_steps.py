@@ -21,7 +21,7 @@ from functools import partial
 import trio
 
 from dynamo_py.background.copying.copier import PartitionCopier
-from dynamo_py.background.copying.departing_logs import DepartingLogs
+from dynamo_py.background.copying.departing_logs import CONCURRENT_LOGS, DepartingLogs
 from dynamo_py.background.ownership_transfer.cleanup import Cleanup
 from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.background.ownership_transfer.sender import TransferSender
@@ -40,6 +40,8 @@ CHECK_S = 0.5
 """Interval between checks of the progress, while a change is unfinished."""
 ANSWER_S = 2.0
 """Timeout for a member's report. It also limits the age of the reports that allow a step."""
+PAXOS_AT_ONCE = 4
+"""Maximum number of partitions whose Paxos state a handover requests in one round trip."""
 
 log = get_logger("dynamo_py.ownership_transfer.replica_steps")
 
@@ -96,7 +98,7 @@ class StepPreparation:
             try:
                 self._work = await self._prepare(view)
             except DynamoError as error:
-                self._work = f"cannot continue: {error.message}"
+                self._work = _failure(error)
             self._checked = view
             if not (self._work or replica_count.is_changing(view.regions[view.region])):
                 self._finished = _counts(view)
@@ -144,11 +146,30 @@ class StepPreparation:
         mine = after.partitions_of(view.me) & view.placement.partitions_of(view.me)
         for source in sorted(view.local_nodes.keys() - {view.me}):
             dropped = view.placement.partitions_of(source) - after.partitions_of(source)
-            for partition in sorted(mine & dropped):
-                if not (view.is_up(source) and _is_same_step(view, self._membership.view)):
-                    return f"has to copy change logs from {view.name_of(source)}"
-                await self._logs.extend(partition, source)
+            if left := await self._copy_logs_from(view, source, sorted(mine & dropped)):
+                return left
         return ""
+
+    async def _copy_logs_from(self, view: ClusterView, source: bytes, partitions: list[int]) -> str:
+        """Copy several of ``source``'s logs concurrently. Start no further copy after a failure."""
+        left = ""
+
+        async def copy(partition: int) -> None:
+            nonlocal left
+            if left:
+                return
+            if not (view.is_up(source) and _is_same_step(view, self._membership.view)):
+                left = f"has to copy change logs from {view.name_of(source)}"
+                return
+            try:
+                await self._logs.extend(partition, source)
+            except DynamoError as error:
+                # Raising would cancel the other copies. One of them may be waiting for the commit
+                # of its new coverage, and the next attempt would take that log for finished.
+                left = _failure(error)
+
+        await for_each(partitions, copy, at_once=CONCURRENT_LOGS)
+        return left
 
     async def _finish_handover(self, view: ClusterView, count: VersionedCount) -> str:
         """Fetch the records and the Paxos state of all primaries from before the step down."""
@@ -159,7 +180,8 @@ class StepPreparation:
             shared = sorted(mine & before.partitions_of(source))
             wanted = [partition for partition in shared if (source, partition) not in self._fetched]
             if wanted and view.is_up(source):
-                await self._copier.catch_up(source, wanted, partial(self._on_fetched, source))
+                on_fetched = partial(self._on_fetched, source)
+                await self._copier.catch_up(source, wanted, on_fetched, paxos_at_once=PAXOS_AT_ONCE)
             if any((source, partition) not in self._fetched for partition in wanted):
                 missing.append(view.name_of(source))
         return f"has to compare its replicas with {', '.join(missing)}" if missing else ""
@@ -216,6 +238,10 @@ async def _local_stats(peers: PeerAsking, view: ClusterView) -> dict[bytes, Node
 
     await for_each(sorted(view.local_up), ask_one, at_once=len(view.local_nodes))
     return stats
+
+
+def _failure(error: DynamoError) -> str:
+    return f"cannot continue: {error.message}"
 
 
 def _counts(view: ClusterView) -> list[VersionedCount]:
