@@ -884,13 +884,15 @@ class _PageReader:
     def _record_backlog(self, visited: range) -> None:
         """Leave the silent nodes and the deferred partitions to the next sweep."""
         sweep, silent = self._sweep, self._rounds.silent
+        restored = max((listed.restored for listed in self._lists.values()), default=0)
         for node in silent:
-            sweep.skip_node(node)
+            sweep.skip_node(node, restored)
         for partition in filter(visited.__contains__, self._deferred):
             logs = self._logs(partition).items()
             for node, log in logs:
                 if log is LogState.UNKNOWN and sweep.was_skipped(node):
-                    sweep.skip_node(node)  # Its older entries for this partition are still unread.
+                    # Its older entries for this partition are still unread.
+                    sweep.skip_node(node, restored)
             answered = [node for node, log in logs if log is LogState.COMPLETE]
             sweep.defer(partition, answered, self._accounted(partition))
         # A partition that an earlier sweep deferred is read now, but without its silent primaries.

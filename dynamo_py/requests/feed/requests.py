@@ -240,7 +240,6 @@ class LogRequests:
         if reach and (listing.end is None or listing.end.partition >= reach.partition):
             listing.end = reach
         undecided = [at for at in self._undecided(asked, snapshots) if is_before(listing.end, *at)]
-        restored = log.last_restore(asked.prefix)
         counted = self._counted(asked.cut, snapshots)
         uncut = [at for at, _, _ in asked.partitions if at not in counted] if asked.cut else []
         unmoved = self._unmoved_since(last_read)
@@ -252,7 +251,7 @@ class LogRequests:
             unfit,
             late,
             trimmed,
-            restored,
+            log.last_restore(asked.prefix),
             uncut,
             self._absent_at(unmoved, asked.promised),
             log.downtimes_after(earliest),

@@ -22,6 +22,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from dynamo_py.causality import timestamp_at
 from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.requests.feed.attendance import decode_attendance, encode_attendance
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, members_of
@@ -33,6 +34,13 @@ from dynamo_py.wire.client.changes import (
     SweepOffset,
 )
 from dynamo_py.wire.peer.change_log import ListingEnd
+
+SCAN_MARGIN = timestamp_at(1000)
+"""How long before a scan the log of a node that the scan has skipped is resumed.
+
+The scan misses a write that only that node has. The reader gets it from the other primaries' logs
+after a repair, unless N is lowered first. A remaining primary therefore logs a key again if the
+departing primary has stored it later by more than this margin."""
 
 
 class LogState(Enum):
@@ -211,12 +219,18 @@ class Sweep:
         unscanned = decode_bitmap(self.position.backlog.unscanned) & wanted
         return unscanned in (0, wanted)  # None of the partitions, or all of them.
 
-    def skip_node(self, node: bytes) -> None:
-        """Leave the log of a node that has not answered to the next sweep."""
+    def skip_node(self, node: bytes, restored: int = 0) -> None:
+        """Leave the log of a node that has not answered to the next sweep.
+
+        ``restored`` is the time of the last restore, which would expire an earlier cursor.
+        """
+        until = self.position.until
         # In a feed's first sweep, `since` equals `until`. Record an earlier time, so that
         # `has_witness` can tell a node that has missed this sweep from one that misses the next.
-        since = min(self.position.since, self.position.until - 1)
-        self._next.nodes.setdefault(node, self._backlog.nodes.get(node, since))
+        since = self._backlog.nodes.get(node, min(self.position.since, until - 1))
+        if self.unscanned:
+            since = min(since, max(until - SCAN_MARGIN, restored))
+        self._next.nodes.setdefault(node, since)
 
     def keep_promise(self, node: bytes, promised: int) -> None:
         """Make the next sweep check again that ``node`` was running at ``promised``, unless 0."""
