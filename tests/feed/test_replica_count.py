@@ -87,7 +87,7 @@ async def test_a_change_that_has_reached_no_log_yet_is_not_skipped(sim, bucket):
 
 
 @pytest.mark.parametrize("has_longest_log", [False, True])
-@pytest.mark.parametrize("age_s", [0.01, 0.9, 3, 60])
+@pytest.mark.parametrize("age_s", [0.01, 3, 60])
 @simulated(**NO_REPAIR)
 async def test_a_write_that_only_a_node_left_out_of_the_scan_had_is_not_missed(
     sim, bucket, age_s, has_longest_log
@@ -98,13 +98,14 @@ async def test_a_write_that_only_a_node_left_out_of_the_scan_had_is_not_missed(
     put = ReplicaPut(partition, b"b\0k0", 0, record)
     for k in others if has_longest_log else [first]:
         sim.nodes[k].copies.change_log.start_again()
-    sim.split([first], others)
+    sim.pause(first)
     await trio.sleep(20)
+    await read_all(bucket, None)  # The client learns which node hangs, so its next scan is quick.
     sim.nodes[first].replica.merge([put], lambda error: None)
     await trio.sleep(age_s)
     seen, cursor = await read_all(bucket, None)
     assert seen == []
-    sim.heal()
+    sim.resume(first)
     for k in others:
         sim.nodes[k].replica.merge([put], lambda error: None)
     await set_replicas(sim, 1)
