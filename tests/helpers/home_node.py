@@ -5,6 +5,7 @@ A folder of tests gets the fixtures by importing them in its conftest.py.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from typing import Any, cast
@@ -259,6 +260,12 @@ class FixedTarget:
 
     def scheduled_moves(self):
         return None
+
+    def awaited_giver(self):
+        return None
+
+    def ask_in_s(self):
+        return math.inf
 
     async def owners(self):
         await trio.lowlevel.checkpoint()

@@ -41,7 +41,7 @@ from dynamo_py.background.context import BackgroundContext
 from dynamo_py.background.ownership_transfer.joint_moves import joint_moves
 from dynamo_py.background.ownership_transfer.receiver import CONFIRMATIONS_MAX as RECEIVED_MAX
 from dynamo_py.background.ownership_transfer.target_ring import TargetRing
-from dynamo_py.background.ownership_transfer.turns import Moves, OwnerTurns, needs_turns
+from dynamo_py.background.ownership_transfer.turns import REPLY_S, Moves, OwnerTurns, needs_turns
 from dynamo_py.background.ownership_transfer.widths import widening
 from dynamo_py.background.peer_calls import ANSWER_S, ask, checked_reply, send
 from dynamo_py.background.repair.anti_entropy.tree_builder import TreeBuilder
@@ -56,10 +56,16 @@ from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.runtime.lifetimes import for_each, in_parallel
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.storage.replica.voting import InSyncReplicas
-from dynamo_py.wire.levels import LEVEL_WITH_MANY_PARTITIONS
+from dynamo_py.wire.levels import LEVEL_WITH_IDLE_GIVERS, LEVEL_WITH_MANY_PARTITIONS
 from dynamo_py.wire.peer.membership import AskProgress, TableEntry
 from dynamo_py.wire.peer.replicas import ReplicaPut, ReplicaPuts
-from dynamo_py.wire.peer.transfers import ConfirmCopy, CopyPartition, CopyProgress
+from dynamo_py.wire.peer.transfers import (
+    AskGiverIdle,
+    ConfirmCopy,
+    CopyPartition,
+    CopyProgress,
+    GiverIdle,
+)
 from dynamo_py.wire.reasons import sentences
 
 COPYING_TOKENS_MAX = 4
@@ -170,6 +176,8 @@ class TransferSender:
         """The receivers that were down or have not answered in this round, with the reasons."""
         self.tokens_left = 0
         """Number of tokens that this node still has to give away."""
+        self._has_moves = False
+        """Whether the latest round had tokens to give away that no schedule held back."""
         self.is_planning = False
         """Whether this node is waiting for a new target, so that `tokens_left` may be outdated."""
         self._checked_state: tuple[int, int] | None = None
@@ -189,6 +197,16 @@ class TransferSender:
         """Whether all tokens of the region have their target owners, as far as this node knows."""
         return self._target_ring.latest() == self._state.table.owners
 
+    @property
+    def _is_idle(self) -> bool:
+        """Whether this node has no token to give away now, in the cluster's current state."""
+        return not self._has_moves and self._checked_state == self._state_digests()
+
+    def report_idle(self, request: AskGiverIdle) -> GiverIdle:
+        """Tell a node that waits for this node's tokens whether it waits in vain."""
+        is_same_state = self._state_digests() == (request.table_digest, request.members_digest)
+        return GiverIdle(is_same_state and self._is_idle)
+
     def blocked(self) -> dict[int, Obstacle]:
         """Return, for each token that the last round could not transfer, the reason."""
         return dict(self._blocked)
@@ -203,8 +221,28 @@ class TransferSender:
         while True:
             changed = self._membership.changed  # Get the event first, so that no change is missed.
             await self.run_round()
-            with trio.move_on_after(RETRY_S if self.tokens_left else CHECK_S):
+            pause_s = RETRY_S if self.tokens_left else CHECK_S
+            if self._is_idle:
+                if await self._waits_in_vain():
+                    self._target_ring.discard()
+                    continue
+                # All waiting nodes should ask at about the same time, before the ring changes.
+                pause_s = min(pause_s, max(REPEAT_S, self._target_ring.ask_in_s()))
+            with trio.move_on_after(pause_s):
                 await changed.wait()
+
+    async def _waits_in_vain(self) -> bool:
+        """Return whether the node that should move next is idle, if it is time to ask that node."""
+        view, digests = self._membership.view, self._state_digests()
+        giver = self._target_ring.awaited_giver()
+        seen = None if giver is None else view.nodes.get(giver)
+        if seen is None or not seen.is_known_to_support(LEVEL_WITH_IDLE_GIVERS):
+            return False
+        try:
+            reply = await ask(self._peers, view, seen.node, AskGiverIdle(*digests), wait_s=REPLY_S)
+        except DynamoError:
+            return False
+        return reply.is_idle and self._state_digests() == digests
 
     async def run_round(self) -> None:
         """Try once to transfer every token of this node that another member should own."""
@@ -216,6 +254,7 @@ class TransferSender:
         self._checked_state = None if target is None else digests
         tokens = [] if target is None else self._tokens_to_transfer(target)
         self.tokens_left = len(tokens)
+        self._has_moves = bool(tokens)
         self._blocked = {token: self._blocked[token] for token in tokens if token in self._blocked}
         if not tokens or target is None or self._target_ring.is_provisional:
             return
@@ -247,6 +286,7 @@ class TransferSender:
         """Make the ``moves`` that need not wait. A move is a token and its new owner."""
         scheduled = self._target_ring.scheduled_moves()
         if scheduled is not None:
+            self._has_moves = bool(scheduled)
             await self._move_jointly(scheduled, [scheduled] if scheduled else [])
             return
         view = self._membership.view

@@ -11,9 +11,10 @@ move twice. The target is recomputed only in these cases:
 - A token has moved to a node other than its target owner, unless a `Schedule` relays it.
 - A token's target owner has given it back. That node has another target, and the two nodes would
   otherwise pass the token back and forth for ever.
-- No token has moved for a while, and this node has no tokens to give away. The other nodes may then
-  be working towards a different target, because a node that restarts computes its target from the
-  ring as it is at that moment.
+- The node that should move next says that it is idle (`awaited_giver`). Nodes that restart or learn
+  of a change at different moments claim from different rings, and may each wait for the other.
+- No token has moved for `STALLED_S`, and this node has no tokens to give away. This covers a giver
+  that cannot be asked.
 - No token has moved for `ORPHANED_S`, and some token still belongs to a removed member.
 
 A *claim* assigns all tokens to the members according to their weights. In the code, ``present`` is
@@ -43,6 +44,8 @@ from dynamo_py.runtime.environment import Offload
 
 STALLED_S = 60.0
 """If no token moves for this long and the target has not been reached, the target is recomputed."""
+ASK_GIVER_S = 5.0
+"""While no token moves, a waiting node asks at this interval whether the next giver is idle."""
 ORPHANED_S = 5.0
 """Replaces `STALLED_S` while a token belongs to a removed member. It is shorter because each node
 may be expecting a different node to take that token over."""
@@ -93,6 +96,9 @@ class TargetRing:
         self._current_owners: tuple[bytes, ...] = ()
         """The actual token owners at the last call of `owners`."""
         self._unchanged_since_s = 0.0
+        self._checked_s = 0.0
+        """When the target was last checked against the ring."""
+        self._asked_s = -math.inf
         self._gathers_until_s = -math.inf
         self._expects_until_s = -math.inf
         self._claimants: frozenset[bytes] = frozenset()
@@ -121,6 +127,14 @@ class TargetRing:
 
         A schedule only saves work, so it is ignored if it stalls or if one of its nodes is down.
         """
+        step = self._scheduled_step()
+        if step is None:
+            return None
+        giver, moves = step
+        return moves if giver == self._me else {}
+
+    def _scheduled_step(self) -> tuple[bytes, dict[int, bytes]] | None:
+        """Return the owner that should move now and its moves, or None if no `Schedule` applies."""
         schedule = None if self._target is None else self._target.schedule
         ring, up = self._state.placement.ring, self._membership.view.up
         if schedule is None or not up.issuperset((*ring.nodes, *schedule.target)):
@@ -129,7 +143,37 @@ class TargetRing:
         wait_s = RELAY_S if moves == schedule.relayed else STALLED_S
         if self._monotonic() - self._unchanged_since_s >= wait_s:
             return None
-        return moves if giver == self._me else {}
+        return giver, moves
+
+    def ask_in_s(self) -> float:
+        """Return the time from the last call of `owners` until `awaited_giver` is due."""
+        target = self._target
+        if target is None or self._state.table.owners in (target.start, target.owners):
+            return math.inf  # Another claim would have the same result.
+        since_s = max(self._unchanged_since_s, self._asked_s)
+        return max(0.0, since_s + ASK_GIVER_S - self._checked_s)
+
+    def awaited_giver(self) -> bytes | None:
+        """Return a live node that should be moving tokens now, at most once per `ASK_GIVER_S`.
+
+        If that node is idle, call `discard`. While no token moves, every idle node does so, and all
+        then claim from the same ring. They therefore agree, and their next giver is not idle.
+        """
+        if self._target is None or self.ask_in_s() > 0:
+            return None
+        self._asked_s = self._checked_s
+        if step := self._scheduled_step():
+            return step[0]
+        up = self._membership.view.up
+        pairs = zip(self._state.table.owners, self._target.owners, strict=True)
+        moves = [(giver, to) for giver, to in pairs if giver != to and giver in up]
+        # This node may be unready until it gets a token, so its own givers matter most.
+        moves.sort(key=lambda move: move[1] != self._me)
+        return moves[0][0] if moves else None
+
+    def discard(self) -> None:
+        """Make the next call of `owners` claim from the current ring."""
+        self._target = None
 
     def latest(self) -> tuple[bytes, ...]:
         """Return the target owners that were computed last, or () if there are none."""
@@ -224,7 +268,8 @@ class TargetRing:
         """Return whether the cluster is still moving from ``target.start`` to its owners."""
         if not self._is_same_claim(target.members):
             return False
-        unchanged_s = self._monotonic() - self._unchanged_since_s
+        self._checked_s = self._monotonic()
+        unchanged_s = self._checked_s - self._unchanged_since_s
         if unchanged_s >= ORPHANED_S and not has_only_members(self._state):
             return False
         if present in (target.start, target.owners):

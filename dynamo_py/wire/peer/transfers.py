@@ -108,6 +108,28 @@ class TokensMoved(Request[Done], frozen=True):
     """Whether the sender gives back a turn that the receiving node has granted."""
 
 
+@message(207, since=6)
+class GiverIdle(Message, frozen=True):
+    """The reply to `AskGiverIdle`."""
+
+    is_idle: bool
+    """Whether the node has the sender's table and members, and no token to give away now."""
+
+
+@node_request(206, since=6, changes_state=False)
+class AskGiverIdle(Request[GiverIdle], frozen=True):
+    """Ask the owner of a token that should move next whether it is idle.
+
+    A node sends this if no token has moved for a few seconds. If the owner is idle, the two nodes
+    have planned different moves, and the sender plans again.
+    """
+
+    table_digest: int
+    """The digest of the sender's ownership table."""
+    members_digest: int
+    """The digest of the sender's members."""
+
+
 class PartitionSize(NamedTuple):
     """The size of one node's replica of a partition."""
 
