@@ -103,21 +103,6 @@ def _is_settled(node: Node) -> bool:
     return node.is_ready and (has_finished_transfers or has_member_down) and not is_switch_due(view)
 
 
-def awaits_unplanned_token(nodes: Collection[Node]) -> bool:
-    """Return whether a node expects its first token, although no owner plans to give it one.
-
-    Nodes can compute different targets during a change, and then agree only after a stall.
-    """
-    targets = {node.view.me: node.background.target_ring.latest() for node in nodes}
-    for node in nodes:
-        me, owners = node.view.me, node.view.ring.owners
-        expected = [token for token, owner in enumerate(targets[me]) if owner == me]
-        plans = [(targets.get(owners[token]), token) for token in expected]
-        if plans and me not in owners and all(plan and plan[at] != me for plan, at in plans):
-            return True
-    return False
-
-
 def _are_all_up(view: ClusterView) -> bool:
     return len(view.up) >= len(view.nodes)
 

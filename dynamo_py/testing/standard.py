@@ -27,7 +27,6 @@ from typing import TypeAlias
 
 import trio
 
-from dynamo_py.background.ownership_transfer.target_ring import STALLED_S
 from dynamo_py.background.recovery.reporter import REPORT_S
 from dynamo_py.errors import DynamoError, InvalidRequest
 from dynamo_py.requests.coordinator.replicas.quorum import majority
@@ -52,7 +51,6 @@ from dynamo_py.testing.conditions import (
     Conditions,
     draw_conditions,
 )
-from dynamo_py.testing.convergence import awaits_unplanned_token
 from dynamo_py.testing.fault_schedule import FaultSchedule
 from dynamo_py.testing.faults import COPY, CUT, KINDS, PAGE_FAULTS, READS, SKEW, FaultInjector
 from dynamo_py.testing.feed_readers import CheckedReader
@@ -723,17 +721,14 @@ class _Execution:
             host.clock.correct()
             host.resume()
             host.start()
-        healed_s = trio.current_time()
+        end_s = trio.current_time() + HEALED_S
         await trio.sleep(SETTLE_S)
         # The condition spans all nodes, so no single event marks it.
         problems = self._recovery_problems()
-        for limit_s in (HEALED_S, HEALED_S + STALLED_S):
-            while problems and trio.current_time() < healed_s + limit_s:
-                await trio.sleep(POLL_S)
-                problems = self._recovery_problems()
-            if not awaits_unplanned_token(self.sim.nodes.values()):
-                break
-        late = f"{limit_s:g} s after the end of all faults"
+        while problems and trio.current_time() < end_s:
+            await trio.sleep(POLL_S)
+            problems = self._recovery_problems()
+        late = f"{HEALED_S:g} s after the end of all faults"
         self.violations += [f"{late}: {problem}" for problem in problems[:SHOWN_MAX]]
         self._check_nodes()
 
