@@ -261,6 +261,9 @@ class FixedTarget:
     def scheduled_moves(self):
         return None
 
+    def is_off_course(self):
+        return False
+
     def awaited_giver(self):
         return None
 

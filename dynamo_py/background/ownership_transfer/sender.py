@@ -382,9 +382,8 @@ class TransferSender:
         async def copy(token: int) -> None:
             # Computing a move takes time, and a token may fail or finish without any waiting.
             await trio.lowlevel.checkpoint()
-            if self._state.members is not members:
-                # The members, and so the target owners, have changed. Leave it to the next round.
-                return
+            if self._state.members is not members or self._target_ring.is_off_course():
+                return  # The target owners have changed. Leave the token to the next round.
             if self._needs_no_transfer():
                 return  # The next round gives all tokens away at once.
             await self._copy_token(token, moves[token])
@@ -552,7 +551,7 @@ class TransferSender:
             for token, copied in batch.items()
             if state.table.entries[token].owner == view.me
         ]
-        if not entries:
+        if not entries or self._target_ring.is_off_course():
             return
         after = state.placement_with(entries)
         changes = state.placement.changes_to(after)
@@ -593,7 +592,8 @@ class TransferSender:
     def _check_still_valid(self, confirmed: Sequence[ConfirmCopy]) -> None:
         """Raise if the ring or this node's replicas have changed during the confirmations."""
         placement = self._state.placement
-        if any(placement.digest(each.partition) != each.placement_digest for each in confirmed):
+        has_moved = any(placement.digest(it.partition) != it.placement_digest for it in confirmed)
+        if has_moved or self._target_ring.is_off_course():
             raise NodeUnavailable("the ring is changing")
         if any(self._in_sync_replicas.sources(each.partition) for each in confirmed):
             raise NodeUnavailable("its own copy is not complete yet")

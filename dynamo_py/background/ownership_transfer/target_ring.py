@@ -74,6 +74,13 @@ class _Target(NamedTuple):
         is_relayed = schedule is not None and owner == schedule.relay and token in schedule.relayed
         return is_relayed or owner == self.start[token]
 
+    def givers(self, present: tuple[bytes, ...]) -> dict[int, bytes] | None:
+        """Return the owner of each token that still has to move, or None if one is off course."""
+        # `compress` avoids a Python loop over all tokens, of which there can be thousands.
+        tokens_to_move = compress(range(len(present)), map(ne, present, self.owners))
+        givers = {token: present[token] for token in tokens_to_move}
+        return givers if all(starmap(self.is_on_course, givers.items())) else None
+
     def is_undone(self, before: tuple[bytes, ...], present: tuple[bytes, ...]) -> bool:
         """Return whether a token has gone back from its target owner to its first owner."""
         moved = compress(range(len(present)), map(ne, before, present))
@@ -95,6 +102,8 @@ class TargetRing:
         self._target: _Target | None = None
         self._current_owners: tuple[bytes, ...] = ()
         """The actual token owners at the last call of `owners`."""
+        self._on_course: tuple[bytes, ...] = ()
+        """The last token owners that `is_off_course` has accepted."""
         self._unchanged_since_s = 0.0
         self._checked_s = 0.0
         """When the target was last checked against the ring."""
@@ -121,6 +130,19 @@ class TargetRing:
             and me not in target.owners
             and me not in self._state.placement.ring.owners
         )
+
+    def is_off_course(self) -> bool:
+        """Return whether another node has made a move that does not belong to this node's target.
+
+        That move makes all nodes claim again. They get the same result only if they claim from the
+        same ring, so this node must not change the ring before it has a new target.
+        """
+        present = self._state.table.owners
+        if present is not self._on_course:
+            if self._target is not None and self._target.givers(present) is None:
+                return True
+            self._on_course = present
+        return False
 
     def scheduled_moves(self) -> dict[int, bytes] | None:
         """Return the moves that this node should make now, or None if no `Schedule` applies.
@@ -274,10 +296,8 @@ class TargetRing:
             return False
         if present in (target.start, target.owners):
             return True  # Another claim would have the same result.
-        # `compress` avoids a Python loop over all tokens, of which there can be thousands.
-        tokens_to_move = compress(range(len(present)), map(ne, present, target.owners))
-        givers = {token: present[token] for token in tokens_to_move}
-        if not all(starmap(target.is_on_course, givers.items())):
+        givers = target.givers(present)
+        if givers is None:
             return False  # A token has moved to a node other than its target owner.
         # A node that still has tokens to give away keeps its target even if the moves stall.
         return self._me in givers.values() or unchanged_s < STALLED_S
