@@ -51,6 +51,7 @@ class Ring:
             return list(target_ring._state.table.owners)
 
         monkeypatch.setattr(TargetRing, "owners", keep_owners)
+        monkeypatch.setattr(TargetRing, "is_off_course", lambda target_ring: False)
 
     async def move(self, giver, receiver, tokens=None):
         """Give away ``tokens``, or all but one token of node number ``giver``, and return them."""

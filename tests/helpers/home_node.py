@@ -264,8 +264,8 @@ class FixedTarget:
     def is_off_course(self):
         return False
 
-    def awaited_giver(self):
-        return None
+    def awaited_givers(self):
+        return []
 
     def ask_in_s(self):
         return math.inf

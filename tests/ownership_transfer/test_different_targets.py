@@ -12,7 +12,7 @@ from dynamo_py.background.ownership_transfer.target_ring import ASK_GIVER_S, GAT
 from dynamo_py.cluster.maps.members import LEAVING
 from dynamo_py.wire.levels import LEVEL_WITH_IDLE_GIVERS
 from dynamo_py.wire.peer.membership import TableEntry
-from dynamo_py.wire.peer.transfers import AskGiverIdle, ConfirmCopy, CopyPartition
+from dynamo_py.wire.peer.transfers import AskGiverIdle, ConfirmCopy, CopyPartition, GiverIdle
 from home_node import Owner, member, node
 
 
@@ -127,15 +127,28 @@ async def test_an_earlier_release_is_not_asked_and_the_stall_still_ends(
 async def test_an_owner_moves_no_token_after_a_move_that_its_target_lacks(
     make_owner, held, is_off_course, autojump_clock
 ):
-    owner = make_owner([0, 1, 2] * 8, replicas=1)
+    owner = make_owner([0, 1] * 8, replicas=1)
     owner.state.merge([], [member(k) for k in range(4)])
     owner.use_real_target()
     owner.receivers.held = {held}
     await owner.start_round()
     present, target = owner.state.table.owners, owner.sender._target_ring.latest()
-    token = next(at for at in range(1, 24, 3) if (present[at] == target[at]) == is_off_course)
-    owner.state.merge_entries([owner.state.table.transferred(token, node(1), node(3))])
+    token = next(at for at in range(1, 16, 2) if (present[at] == target[at]) == is_off_course)
+    receiver = node(3) if is_off_course else target[token]
+    owner.state.merge_entries([owner.state.table.transferred(token, node(1), receiver)])
     owner.receivers.held = set()
     owner.receivers.answer_held(len(owner.receivers.waiting))
     await trio.sleep(1)
-    assert owner.state.table.owners.count(node(0)) == (8 if is_off_course else 6)
+    assert owner.state.table.owners.count(node(0)) == (8 if is_off_course else 4)
+
+
+@pytest.mark.parametrize("busy", [None, 1, 2])
+async def test_a_node_keeps_its_target_unless_all_givers_are_idle(make_owner, busy):
+    def on_asked(asked: bytes, message) -> None:
+        owner.receivers.failing[AskGiverIdle] = GiverIdle(busy is None or asked != node(busy))
+
+    owner = make_owner([1, 2] * 8, replicas=1)
+    owner.state.merge([], [member(k) for k in range(3)])
+    owner.receivers.on_asked = on_asked
+    owner.target_ring.awaited_givers = lambda: [node(1), node(2)]
+    assert await owner.sender._waits_in_vain() == (busy is None)

@@ -232,17 +232,23 @@ class TransferSender:
                 await changed.wait()
 
     async def _waits_in_vain(self) -> bool:
-        """Return whether the node that should move next is idle, if it is time to ask that node."""
+        """Return whether all nodes that should move next are idle, if it is time to ask them.
+
+        A node that is still copying would finish its moves, which a new target may have to undo.
+        """
         view, digests = self._membership.view, self._state_digests()
-        giver = self._target_ring.awaited_giver()
-        seen = None if giver is None else view.nodes.get(giver)
-        if seen is None or not seen.is_known_to_support(LEVEL_WITH_IDLE_GIVERS):
-            return False
-        try:
-            reply = await ask(self._peers, view, seen.node, AskGiverIdle(*digests), wait_s=REPLY_S)
-        except DynamoError:
-            return False
-        return reply.is_idle and self._state_digests() == digests
+        givers = self._target_ring.awaited_givers()
+        for giver in givers:
+            seen = view.nodes.get(giver)
+            if seen is None or not seen.is_known_to_support(LEVEL_WITH_IDLE_GIVERS):
+                return False
+            try:
+                reply = await ask(self._peers, view, giver, AskGiverIdle(*digests), wait_s=REPLY_S)
+            except DynamoError:
+                return False
+            if not reply.is_idle:
+                return False
+        return bool(givers) and self._state_digests() == digests
 
     async def run_round(self) -> None:
         """Try once to transfer every token of this node that another member should own."""

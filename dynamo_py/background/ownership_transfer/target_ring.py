@@ -11,8 +11,8 @@ move twice. The target is recomputed only in these cases:
 - A token has moved to a node other than its target owner, unless a `Schedule` relays it.
 - A token's target owner has given it back. That node has another target, and the two nodes would
   otherwise pass the token back and forth for ever.
-- The node that should move next says that it is idle (`awaited_giver`). Nodes that restart or learn
-  of a change at different moments claim from different rings, and may each wait for the other.
+- The nodes that should move next are idle (`awaited_givers`). Nodes that restart or learn of a
+  change at different moments claim from different rings, and may each wait for the other.
 - No token has moved for `STALLED_S`, and this node has no tokens to give away. This covers a giver
   that cannot be asked.
 - No token has moved for `ORPHANED_S`, and some token still belongs to a removed member.
@@ -45,7 +45,7 @@ from dynamo_py.runtime.environment import Offload
 STALLED_S = 60.0
 """If no token moves for this long and the target has not been reached, the target is recomputed."""
 ASK_GIVER_S = 5.0
-"""While no token moves, a waiting node asks at this interval whether the next giver is idle."""
+"""While no token moves, a waiting node asks at this interval whether the next givers are idle."""
 ORPHANED_S = 5.0
 """Replaces `STALLED_S` while a token belongs to a removed member. It is shorter because each node
 may be expecting a different node to take that token over."""
@@ -100,6 +100,8 @@ class TargetRing:
         self._offload = offload
         self._monotonic = monotonic
         self._target: _Target | None = None
+        self._discarded: _Target | None = None
+        """A target that only remains for `latest` and `is_spare`, until there is a new one."""
         self._current_owners: tuple[bytes, ...] = ()
         """The actual token owners at the last call of `owners`."""
         self._on_course: tuple[bytes, ...] = ()
@@ -168,34 +170,31 @@ class TargetRing:
         return giver, moves
 
     def ask_in_s(self) -> float:
-        """Return the time from the last call of `owners` until `awaited_giver` is due."""
+        """Return the time from the last call of `owners` until `awaited_givers` is due."""
         target = self._target
         if target is None or self._state.table.owners in (target.start, target.owners):
             return math.inf  # Another claim would have the same result.
         since_s = max(self._unchanged_since_s, self._asked_s)
         return max(0.0, since_s + ASK_GIVER_S - self._checked_s)
 
-    def awaited_giver(self) -> bytes | None:
-        """Return a live node that should be moving tokens now, at most once per `ASK_GIVER_S`.
+    def awaited_givers(self) -> list[bytes]:
+        """Return the live nodes that should be moving tokens now, at most once per `ASK_GIVER_S`.
 
-        If that node is idle, call `discard`. While no token moves, every idle node does so, and all
+        If they are all idle, call `discard`. While no token moves, every idle node does so, and all
         then claim from the same ring. They therefore agree, and their next giver is not idle.
         """
         if self._target is None or self.ask_in_s() > 0:
-            return None
+            return []
         self._asked_s = self._checked_s
         if step := self._scheduled_step():
-            return step[0]
-        up = self._membership.view.up
+            return [step[0]]
         pairs = zip(self._state.table.owners, self._target.owners, strict=True)
-        moves = [(giver, to) for giver, to in pairs if giver != to and giver in up]
-        # This node may be unready until it gets a token, so its own givers matter most.
-        moves.sort(key=lambda move: move[1] != self._me)
-        return moves[0][0] if moves else None
+        givers = {giver for giver, receiver in pairs if giver != receiver}
+        return sorted(givers & self._membership.view.up)
 
     def discard(self) -> None:
         """Make the next call of `owners` claim from the current ring."""
-        self._target = None
+        self._discarded = self._target
 
     def latest(self) -> tuple[bytes, ...]:
         """Return the target owners that were computed last, or () if there are none."""
@@ -288,7 +287,7 @@ class TargetRing:
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...]) -> bool:
         """Return whether the cluster is still moving from ``target.start`` to its owners."""
-        if not self._is_same_claim(target.members):
+        if target is self._discarded or not self._is_same_claim(target.members):
             return False
         self._checked_s = self._monotonic()
         unchanged_s = self._checked_s - self._unchanged_since_s
