@@ -41,6 +41,7 @@ from dynamo_py.testing.simulation import Simulation
 from dynamo_py.testing.workloads import Workload
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload, write_of
 from dynamo_py.testing.workloads.workload import TIMEOUT_S
+from dynamo_py.wire.client.changes import FeedPosition
 from dynamo_py.wire.keys import SEPARATOR, routing_key
 
 PAUSE_S = 4.0
@@ -240,7 +241,7 @@ class CheckedReader:
                 if self._random.random() < INTERRUPT_SHARE:
                     return
             self._cursor = reader.cursor
-            self._check_cursor()
+            Sweep(self._position())._check()
             # Check the view like a scan, unless only one replica's log may be complete. A change
             # that this replica has missed reaches the feed only after repair.
             if reader.is_caught_up and self._complete_logs_min() > 1:
@@ -252,12 +253,6 @@ class CheckedReader:
             is_idle = reader.is_caught_up or is_page_empty
             if is_idle and self._random.random() > FOLLOW_SHARE:
                 return
-
-    def _check_cursor(self) -> None:
-        """Assert the invariants of the sweep that the current cursor describes."""
-        if self._cursor is not None and self._cursor != NOW:
-            with suppress(CursorExpired):  # The nodes have founded another cluster.
-                Sweep(self._cursors.decode(self._cursor))._check()
 
     def _receive(self, change: ChangedRecord) -> None:
         """Apply a change to the view, check its order, and record a strong value as a read."""
@@ -336,17 +331,12 @@ class CheckedReader:
         # must not cost a cursor unless two other logs are lost.
         return self._logs_min - lost - max(self._displaced, self._has_returned and lost > 1)
 
-    def _has_skipped_a_node(self) -> bool:
-        """Return whether the cursor shows that the reader has advanced without some node's log."""
-        if self._cursor is None or self._cursor == NOW:
-            return False
-        try:
-            backlog = self._cursors.decode(self._cursor).backlog
-        except CursorExpired:  # The nodes have lost all disks, and founded another cluster.
-            return False
-        # ``nodes`` did not answer. ``unwitnessed`` are the partitions whose only complete logs were
-        # on skipped nodes.
-        return bool(backlog.nodes or backlog.unwitnessed)
+    def _position(self) -> FeedPosition:
+        """Return the position of the saved cursor, or an empty position if there is none."""
+        if self._cursor is not None and self._cursor != NOW:
+            with suppress(CursorExpired):  # The nodes have founded another cluster.
+                return self._cursors.decode(self._cursor)
+        return FeedPosition()
 
     def _start_again(self, error: CursorExpired) -> None:
         """Restart from the beginning after the cursor has expired.
@@ -355,13 +345,17 @@ class CheckedReader:
         needs.
 
         An expiry is justified if a partition may have no complete change log left. It is also
-        justified if only one of several logs is left, and the reader has skipped a node.
+        justified if only one of several logs is left, and the reader has skipped a node, or if its
+        first scan may have skipped all remaining logs.
         """
         logs = self._complete_logs_min()
         is_last_of_several = logs == 1 and self._logs_min > 1
         # The feed relies on a single complete log only if the reader has not advanced without that
         # log (see "Witnesses" in docs/design/change-feed.md).
-        is_justified = logs <= 0 or (is_last_of_several and self._has_skipped_a_node())
+        position = self._position()
+        has_skipped = position.backlog.nodes or position.backlog.unwitnessed
+        too_few = Sweep(position).unscanned_logs_max
+        is_justified = logs <= too_few or (is_last_of_several and has_skipped)
         if not is_justified:
             self._report(f"no fault justifies this error: {error.message}")
         # Without a cursor, the next visit reads all keys again.

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.client.changes import ReadChanges
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
 from simulated_feeds import NO_REPAIR
@@ -38,6 +39,17 @@ def test_a_state_that_the_feed_has_shown_survives_the_largest_machine():
         assert (await read_all(bucket, cursor))[0] == [("k", 1)]
         sim.power_off("a")
         assert (await bucket.get("k", r=2)).one() == 1
+
+    run(main)
+
+
+def test_a_sweep_waits_for_a_distant_second_machine():
+    async def main(sim, bucket, cursor):
+        for k in sim.numbers_on("b", "c"):
+            sim.slow(k, delay_s=0.3)
+        links = sim.store.low_level.requests.session.links
+        page = await links.ask(sim.host(1).config.listen, ReadChanges(b"b\0"), wait_s=10)
+        assert [offset.key for offset in page.offsets] == [b"b\0k"]
 
     run(main)
 

@@ -7,7 +7,6 @@ import trio
 
 from dynamo_py import CursorExpired
 from dynamo_py.background.copying.departing_logs import DepartingLogs
-from dynamo_py.wire.client.changes import ExpireCursors
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
 from simulated_feeds import NO_REPAIR, fill, roll_back_all, rolling_restart, simulated
@@ -39,7 +38,6 @@ async def test_a_cursor_survives_the_departure_of_the_only_complete_log(sim, buc
     values = await fill(bucket, KEYS) | {"k39": None}
     await bucket.delete("k39")
     await rolling_restart(sim, 1, 2, wipe=True)
-    await trio.sleep(10)  # A new log's clock starts ahead, so its first entries look like repairs.
     values |= await fill(bucket, 10, 1)
     await trio.sleep(1)
     caught_up = await cursor_now(bucket)
@@ -84,41 +82,6 @@ async def test_a_change_that_has_reached_no_log_yet_is_not_skipped(sim, bucket):
     await set_replicas(sim, 1)
     for cursor in (earlier, later):
         assert (await read_all(bucket, cursor))[0] == [("k0", 1)]
-
-
-@pytest.mark.parametrize("has_longest_log", [False, True])
-@pytest.mark.parametrize("age_s", [0.01, 3, 60])
-@simulated(**NO_REPAIR)
-async def test_a_write_that_only_a_node_left_out_of_the_scan_had_is_not_missed(
-    sim, bucket, age_s, has_longest_log
-):
-    await sim.store.bucket("other", codec="json").put("k", 1)
-    record = (await sim.store.low_level.get(b"other\0k")).record
-    partition, (first, *others) = primaries(sim)
-    put = ReplicaPut(partition, b"b\0k0", 0, record)
-    for k in others if has_longest_log else [first]:
-        sim.nodes[k].copies.change_log.start_again()
-    sim.pause(first)
-    await trio.sleep(20)
-    await read_all(bucket, None)  # The client learns which node hangs, so its next scan is quick.
-    sim.nodes[first].replica.merge([put], lambda error: None)
-    await trio.sleep(age_s)
-    seen, cursor = await read_all(bucket, None)
-    assert seen == []
-    sim.resume(first)
-    for k in others:
-        sim.nodes[k].replica.merge([put], lambda error: None)
-    await set_replicas(sim, 1)
-    assert (await read_all(bucket, cursor))[0] == [("k0", 1)]
-
-
-@simulated()
-async def test_a_scan_without_a_node_can_directly_follow_a_restore(sim, bucket):
-    sim.crash(3)
-    await trio.sleep(20)
-    await sim.store.low_level.requests.ask(ExpireCursors(b"b\0"), timeout_s=5)
-    _, cursor = await read_all(bucket, None)
-    assert (await read_all(bucket, cursor))[0] == []
 
 
 @pytest.mark.parametrize("fault", ["receiver crashes", "source crashes", "source is wiped"])

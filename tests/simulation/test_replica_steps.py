@@ -8,7 +8,6 @@ from itertools import pairwise
 import pytest
 import trio
 
-from dynamo_py.background.copying import departing_logs
 from dynamo_py.background.copying.departing_logs import DepartingLogs
 from dynamo_py.background.ownership_transfer.receiver import TransferReceiver
 from dynamo_py.cluster.changes.replica_count import is_handing_over
@@ -110,8 +109,7 @@ async def time_until(sim, is_reached):
     return sim.now - started_s
 
 
-def test_concurrent_copies_of_logs_fetch_one_large_page_at_a_time(monkeypatch):
-    monkeypatch.setattr(departing_logs, "SMALL_PAGE_ENTRIES", -1)
+def test_concurrent_copies_of_logs_fetch_one_page_at_a_time(monkeypatch):
     fetch, periods = DepartingLogs._page, []
 
     async def record(*args):

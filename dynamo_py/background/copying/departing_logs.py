@@ -16,9 +16,6 @@ An interrupted attempt leaves the start of the log unchanged, so readers cannot 
 A log that starts no earlier can still have served readers during a gap of the own log, or have a
 downtime that no primary knows. The node then only updates its coverage, after step 1.
 
-Before a step down, step 3 runs for every log. A reader whose scan has skipped this node may find a
-write only in the departing primary's log, where a repair has put it (see `SCAN_MARGIN`).
-
 The receiver of a transfer takes the same steps if the giver may not be the primary that departs.
 Otherwise, a giver that has recently lost its disk could replace a long log with its short log. So
 does a primary to which a former primary offers its log (former_logs.py).
@@ -46,7 +43,6 @@ from dynamo_py.causality.hlc import timestamp_at
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import DynamoError, NodeUnavailable, ProtocolError
 from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
-from dynamo_py.requests.feed.sweep import SCAN_MARGIN
 from dynamo_py.storage.replica.change_log.log import ChangeLog
 from dynamo_py.storage.replica.change_log.rows import (
     OPEN,
@@ -57,18 +53,15 @@ from dynamo_py.storage.replica.change_log.rows import (
     as_gaps,
     left_at,
     overlaps,
-    weight_of,
 )
 from dynamo_py.wire.peer.change_log import GetLogEntries, GetLogTime, LogEntries
 
 SEARCH_MARGIN = timestamp_at(5000)
-"""How far after the period of a fetched page the own log is searched for the page's keys. If a key
+"""How far beyond the period of a fetched page the own log is searched for the page's keys. If a key
 is not found, readers receive it once more."""
 
 CONCURRENT_LOGS = 4
 """Maximum number of logs that one job extends concurrently. Each needs several round trips."""
-SMALL_PAGE_ENTRIES = 64
-"""Maximum weight of the pages of entries that a step down fetches concurrently."""
 CLEARED_ROWS = 32
 """Number of old rows of a log that are deleted per throttle permit."""
 TRANSFER_S_MAX = 1.0
@@ -131,9 +124,8 @@ class DepartingLogs:
         self._locks: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
         """One lock per partition, because each attempt clears the entries of the others."""
         self._paging = trio.Lock()
-        """Held while `extend` fetches a page of entries, unless the last page was small. On a slow
-        link, the clients' requests would wait behind all concurrent pages."""
-        self._was_page_small = False
+        """Held while `extend` fetches a page of entries. These pages share a link with the clients'
+        requests, which would wait behind all concurrent pages if the link is slow."""
         self._displaceable: dict[int, _Takeover] = {}
 
     def reset(self) -> None:
@@ -145,7 +137,7 @@ class DepartingLogs:
         own = self._log.coverage.get(partition)
         # A coverage is replaced whenever it changes, and the earlier result is then outdated.
         if own is None or self._finished.get((partition, source)) is not own:
-            extended = await self.inherit(partition, source, is_step_down=True)
+            extended = await self.inherit(partition, source, paging=self._paging)
             self._finished[partition, source] = extended
 
     def is_extending(self, partition: int) -> bool:
@@ -153,9 +145,11 @@ class DepartingLogs:
         return partition in self._locks and self._locks[partition].locked()
 
     async def inherit(
-        self, partition: int, source: bytes, *, is_step_down: bool = False
+        self, partition: int, source: bytes, *, paging: trio.Lock | None = None
     ) -> Coverage:
         """Make the partition's log cover all that ``source``'s covers, and return its coverage.
+
+        Each page of entries is fetched under the lock ``paging``, if it is given.
 
         Raises `DynamoError`.
         """
@@ -171,15 +165,12 @@ class DepartingLogs:
             downtimes = await self._inherited_downtimes(partition, own, source, theirs)
             # If the source's log adds nothing, skip the exchange and the copy.
             if self._combined(own, theirs, start, downtimes) is own:
-                if is_step_down:
-                    await self._copy(partition, own, source, theirs, is_step_down)
                 return own
             if (await self._anti_entropy.exchange(partition, source, repairs_former=True)).failed:
                 raise NodeUnavailable("some records could not be copied")
             if start < own.start:
                 await self._clear_before_start(partition, own)
-            if start < own.start or is_step_down:
-                start = await self._copy(partition, own, source, theirs, is_step_down)
+                start = await self._copy(partition, own, source, theirs, paging)
             elif (await self._page(source, partition, self._log.clock.now())).start > start:
                 # The source's log now starts later than before the exchange.
                 raise NodeUnavailable("the other node may have lost its records meanwhile")
@@ -331,7 +322,12 @@ class DepartingLogs:
         await self._log.wait_flushed()
 
     async def _copy(
-        self, partition: int, own: Coverage, source: bytes, theirs: LogEntries, is_step_down: bool
+        self,
+        partition: int,
+        own: Coverage,
+        source: bytes,
+        theirs: LogEntries,
+        paging: trio.Lock | None,
     ) -> int:
         """Store the source's entries, and return the time after which they are complete.
 
@@ -341,10 +337,8 @@ class DepartingLogs:
         start = after = max(theirs.start, self._entries.trimmed)
         packed_until = 0
         while True:
-            takes_turns = is_step_down and not self._was_page_small
-            async with self._paging if takes_turns else nullcontext():
+            async with paging or nullcontext():
                 page = await self._page(source, partition, after)
-            self._was_page_small = weight_of(page.entries) <= SMALL_PAGE_ENTRIES
             # A new downtime means that the source has restarted, and a crash may have undone the
             # exchange of records.
             if page.downtimes != theirs.downtimes:
@@ -373,20 +367,17 @@ class DepartingLogs:
         """Return the keys of ``later`` that this node has not logged at about the same time."""
         if not later:
             return []
-        # The time after which each key needs an entry in the own log.
-        missing = {key: time - SCAN_MARGIN for time, key in later}
+        keys = {key for _, key in later}
         first_time, _ = later[0]
         last_time, _ = later[-1]
-        since = max(own.start, first_time - SCAN_MARGIN)
+        since = max(own.start, first_time - SEARCH_MARGIN)
         until = last_time + SEARCH_MARGIN
-        while missing and since < until:
+        while keys and since < until:
             await self._permit()
             page = self._entries.read(partition, since, until, PACKED_ENTRIES)
-            for time, key in page.entries:
-                if missing.get(key, OPEN) < time:
-                    del missing[key]
+            keys.difference_update(key for _, key in page.entries)
             since = page.until
-        return sorted(missing)
+        return sorted(keys)
 
     async def _inherited_downtimes(
         self, partition: int, own: Coverage, source: bytes, theirs: LogEntries

@@ -5,6 +5,7 @@ partitions in order, one page at a time. All of its state is in the reader's pos
 can serve the next page, and a reader that has stopped costs nothing.
 
     sweep          positions, and the decision whether a partition can be read (pure)
+    partial_scans  marks a position whose first scan has skipped a node (pure)
     coordinator    reads one page: lists the changed keys, and then reads their states
     states         reads the state of each key, and makes sure that a majority has it
     rounds         sends one request to each of several nodes

@@ -226,7 +226,8 @@ class FeedCoordinator:
     def _rounds(self, deadline: float) -> Rounds:
         view = self._coordinator.view
         view.require_support(LEVEL_WITH_CHANGES, "change feeds", if_unknown="allow")
-        return Rounds(self._peers, view, partial(self._coordinator.left_s, deadline))
+        left_s = partial(self._coordinator.left_s, deadline)
+        return Rounds(self._peers, view, left_s, counts_machines=True)
 
     def _allow_deferring(self, rounds: Rounds, prefix: bytes, position: FeedPosition) -> None:
         if len(partitions_with(rounds.view, prefix)) > 1:
@@ -482,11 +483,21 @@ class _PageReader:
             if self._states.get(address) is not LogState.TRIMMED:
                 self._states[address] = state
         self._judge_gaps()
-        # A partition with a majority of complete logs, and no other replies, is always read.
+        # A partition with a majority of complete logs, and no other replies, is normally read.
         unusual = self._without_majority(self._view.placement.bitmaps[node] for node in lists)
         unusual |= bitmap_of(at for at, _ in self._states if at in self._partitions)
-        for partition in members_of(unusual):
+        for partition in members_of(unusual | self._with_only_skipped_logs()):
             self._judge_partition(partition)
+
+    def _with_only_skipped_logs(self) -> int:
+        """Return the partitions for which the reader's scan may have skipped all primaries."""
+        sweep, view, partitions = self._sweep, self._view, bitmap_of(self._partitions)
+        if view.ring.replicas_in_force <= sweep.unscanned_logs_max:
+            return partitions
+        if not self._asked.for_backup:
+            return 0
+        read = (its for node, its in view.placement.bitmaps.items() if not sweep.was_skipped(node))
+        return partitions & ~in_at_least(1, read)
 
     def _judge_partition(self, partition: int) -> None:
         """Defer or expire the partition, unless its logs are good enough to read it.
@@ -545,6 +556,9 @@ class _PageReader:
 
     def _verdict(self, partition: int, logs: dict[bytes, LogState]) -> Verdict:
         """Decide whether to read, defer or expire the partition, given the states of its logs."""
+        usable = sum(log in (LogState.COMPLETE, LogState.UNKNOWN) for log in logs.values())
+        if usable <= self._sweep.unscanned_logs_max and self._sweep.last_read_of(partition):
+            return Verdict.EXPIRED
         # The logs that may be witnesses: they did not start too late, and nothing shows that they
         # missed the last read.
         candidates = (
@@ -884,21 +898,20 @@ class _PageReader:
     def _record_backlog(self, visited: range) -> None:
         """Leave the silent nodes and the deferred partitions to the next sweep."""
         sweep, silent = self._sweep, self._rounds.silent
-        restored = max((listed.restored for listed in self._lists.values()), default=0)
         for node in silent:
-            sweep.skip_node(node, restored)
+            sweep.skip_node(node)
         for partition in filter(visited.__contains__, self._deferred):
             logs = self._logs(partition).items()
             for node, log in logs:
                 if log is LogState.UNKNOWN and sweep.was_skipped(node):
-                    # Its older entries for this partition are still unread.
-                    sweep.skip_node(node, restored)
+                    sweep.skip_node(node)  # Its older entries for this partition are still unread.
             answered = [node for node, log in logs if log is LogState.COMPLETE]
             sweep.defer(partition, answered, self._accounted(partition))
         # A partition that an earlier sweep deferred is read now, but without its silent primaries.
         for partition in sweep.resumed_partitions:
             if partition in visited and partition not in self._deferred:
                 sweep.record_read(partition, silent & set(self._view.route(partition).primaries))
+        sweep.record_partial_scan(self._view.ring.replicas_in_force)
 
     def _accounted(self, partition: int) -> set[bytes]:
         """Return the primaries for which the next sweep can tell by itself if they are witnesses.

@@ -8,6 +8,7 @@ next sweep waits for each such node, unless it seems to hang (`LateReplies`).
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
 
@@ -20,7 +21,7 @@ from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.requests.coordinator.retries import PlacementChanged
 from dynamo_py.runtime.loop.signal import Signal
-from dynamo_py.wire.bitmaps import add_vote, in_at_least
+from dynamo_py.wire.bitmaps import add_vote, in_at_least, lowest_of
 from dynamo_py.wire.messages import Message
 from dynamo_py.wire.peer.replicas import OtherPlacement
 
@@ -63,10 +64,44 @@ class LateReplies:
         return math.inf if any(known.values()) else UNTRIED_S
 
 
+class _Majorities:
+    """Counts the replies of one round for each partition."""
+
+    def __init__(self, view: ClusterView, counts_machines: bool) -> None:
+        self._view = view
+        # Item n is a bitmap of the partitions with at least n replies. -1 has all partitions.
+        self._votes = [-1] + [0] * majority(view.ring.replicas_in_force)
+        self._machines = view.ring.machines if counts_machines else {}
+        self._by_machine: defaultdict[str | bytes, int] = defaultdict(int)
+
+    def add(self, node: bytes) -> None:
+        """Count the node for each of its partitions."""
+        partitions = self._view.placement.bitmaps.get(node, 0)
+        add_vote(self._votes, partitions)
+        if self._machines:
+            self._by_machine[self._machines.get(node, node)] |= partitions
+
+    def reached(self) -> int:
+        """Return a bitmap of the partitions with a majority that could acknowledge a write."""
+        reached = self._votes[-1]
+        if self._machines and self._view.route(lowest_of(reached, 0)).machines.has_sister_primaries:
+            return reached & in_at_least(2, self._by_machine.values())
+        return reached
+
+
 class Rounds:
     """The rounds of requests for one page. A node that fails one round is not asked again."""
 
-    def __init__(self, peers: PeerAsking, view: ClusterView, left_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        peers: PeerAsking,
+        view: ClusterView,
+        left_s: Callable[[], float],
+        *,
+        counts_machines: bool = False,
+    ) -> None:
+        """With ``counts_machines``, a majority of sisters also waits for a second machine."""
+        self._counts_machines = counts_machines
         self._peers = peers
         self.view = view
         self._left_s = left_s
@@ -126,12 +161,9 @@ class Rounds:
         pending = requests.keys() - self.silent
         replies: dict[bytes, Message | DynamoError] = {}
         changed = Signal()
-        bitmaps = view.placement.bitmaps
-        # votes[n] is a bitmap of the partitions with at least n replies, so the last item has the
-        # partitions with a majority. -1 is the bitmap of all partitions.
-        votes = [-1] + [0] * majority(view.ring.replicas_in_force)
-        for node in bitmaps.keys() - pending - self.silent:  # This round does not need them.
-            add_vote(votes, bitmaps[node])
+        majorities = _Majorities(view, self._counts_machines)
+        for node in view.placement.bitmaps.keys() - pending - self.silent:
+            majorities.add(node)  # This round does not need the node.
 
         def on_reply(node: bytes, reply: Message | DynamoError) -> None:
             self._late.record(node, kind, has_arrived=isinstance(reply, kind))
@@ -139,7 +171,7 @@ class Rounds:
                 pending.remove(node)
                 replies[node] = reply
                 if isinstance(reply, kind):
-                    add_vote(votes, bitmaps.get(node, 0))
+                    majorities.add(node)
                 else:
                     self.silent.add(node)
                 changed.set()
@@ -150,7 +182,9 @@ class Rounds:
             self._peers.ask(view, node, requests[node], wait_s=wait_s, on_reply=answer)
         started_s = trio.current_time()
         with trio.move_on_after(wait_s):
-            await _wait(pending, changed, lambda node: self._patience_s(node, kind, votes[-1]))
+            await _wait(
+                pending, changed, lambda node: self._patience_s(node, kind, majorities.reached())
+            )
             await _wait_for_stragglers(
                 pending,
                 changed,

@@ -31,6 +31,7 @@ from dynamo_py.errors import DynamoError, NodeUnavailable, Overloaded, without_f
 from dynamo_py.net.links.link import OnReply
 from dynamo_py.requests.coordinator.replicas.peers import PeerAsking
 from dynamo_py.requests.feed.coordinator import FeedCoordinator, SweepEnd
+from dynamo_py.requests.feed.partial_scans import PartialScan
 from dynamo_py.requests.feed.watches import READERS_MAX, PrefixWatch
 from dynamo_py.runtime.lifetimes import for_each
 from dynamo_py.runtime.loop.timers import Timer, Timers
@@ -136,11 +137,12 @@ def sharing_key(position: FeedPosition, silent: frozenset[bytes]) -> FeedPositio
         return position
     nodes, promises = dict(backlog.nodes), dict(backlog.promises)
     has_attendance = len(promises) < len(backlog.promises)  # Its entries repeat a node.
+    mark = tuple(PartialScan.taken_from(promises).as_promises().items())
     are_all_silent = promises.keys() <= nodes.keys() <= silent
     if has_attendance or not are_all_silent:
         return position
     # Replace each silent node's time with 0, so that only the set of these nodes is compared.
-    return position._replace(backlog=Backlog(tuple((node, 0) for node in nodes)))
+    return position._replace(backlog=Backlog(tuple((node, 0) for node in nodes), promises=mark))
 
 
 def with_backlog(page: ChangePage, backlog: Backlog) -> ChangePage | None:

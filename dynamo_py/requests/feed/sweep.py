@@ -22,9 +22,9 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from dynamo_py.causality import timestamp_at
 from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.requests.feed.attendance import decode_attendance, encode_attendance
+from dynamo_py.requests.feed.partial_scans import PartialScan
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, members_of
 from dynamo_py.wire.client.changes import (
     BACKLOG_TIMES_MAX,
@@ -34,13 +34,6 @@ from dynamo_py.wire.client.changes import (
     SweepOffset,
 )
 from dynamo_py.wire.peer.change_log import ListingEnd
-
-SCAN_MARGIN = timestamp_at(1000)
-"""How long before a scan the log of a node that the scan has skipped is resumed.
-
-The scan misses a write that only that node has. The reader gets it from the other primaries' logs
-after a repair, unless N is lowered first. A remaining primary therefore logs a key again if the
-departing primary has stored it later by more than this margin."""
 
 
 class LogState(Enum):
@@ -87,13 +80,14 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool
     change to its replica eventually. A backup cannot wait for that, so it sets ``is_strict``.
 
     That one log must be a *witness*: the reader must not have advanced without it. Otherwise, the
-    reader may have seen states that only the other replicas had, and that they have lost.
+    reader may have seen states that only the other replicas had, and that they have lost. A backup
+    always needs a witness, because it may lack old writes of the nodes that it has skipped.
     """
     count = Counter(states)
     complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
     overlapping = overlapping_count(len(states))
     has_majority = len(states) - unknown >= majority(len(states))
-    if has_majority and complete >= overlapping:
+    if has_majority and complete >= overlapping and (has_witness or not is_strict):
         return Verdict.READ
     if has_majority and is_strict:
         return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
@@ -162,6 +156,7 @@ class _OpenBacklog:
     def __init__(self, backlog: Backlog) -> None:
         self.nodes = dict(backlog.nodes)
         self.promises = dict(backlog.promises)
+        self.partial_scan = PartialScan.taken_from(self.promises)
         self.attendance = decode_attendance(backlog.promises)
         self.partitions = _times_of(backlog.partitions)
         self.last_read = _times_of(backlog.last_read)
@@ -178,7 +173,8 @@ class _OpenBacklog:
         nodes = tuple(sorted(self.nodes.items()))
         # A node's last entry is read as its promise, so a node without one gets a placeholder.
         placeholders = {node: 0 for node, _ in attendance}
-        promises = (*attendance, *sorted((placeholders | self.promises).items()))
+        times = placeholders | self.promises | self.partial_scan.as_promises()
+        promises = (*attendance, *sorted(times.items()))
         unscanned, unwitnessed = _bitmap(self.unscanned), _bitmap(self.unwitnessed)
         return Backlog(nodes, partitions, unscanned, promises, unwitnessed, last_read)
 
@@ -219,18 +215,28 @@ class Sweep:
         unscanned = decode_bitmap(self.position.backlog.unscanned) & wanted
         return unscanned in (0, wanted)  # None of the partitions, or all of them.
 
-    def skip_node(self, node: bytes, restored: int = 0) -> None:
-        """Leave the log of a node that has not answered to the next sweep.
-
-        ``restored`` is the time of the last restore, which would expire an earlier cursor.
-        """
-        until = self.position.until
+    def skip_node(self, node: bytes) -> None:
+        """Leave the log of a node that has not answered to the next sweep."""
         # In a feed's first sweep, `since` equals `until`. Record an earlier time, so that
         # `has_witness` can tell a node that has missed this sweep from one that misses the next.
-        since = self._backlog.nodes.get(node, min(self.position.since, until - 1))
-        if self.unscanned:
-            since = min(since, max(until - SCAN_MARGIN, restored))
-        self._next.nodes.setdefault(node, since)
+        since = min(self.position.since, self.position.until - 1)
+        self._next.nodes.setdefault(node, self._backlog.nodes.get(node, since))
+
+    @property
+    def unscanned_logs_max(self) -> int:
+        """The number of a partition's logs that may lack a write that the reader's scan missed."""
+        return self._backlog.partial_scan.skipped_max
+
+    def record_partial_scan(self, replicas: int) -> None:
+        """Set, keep or drop the `PartialScan` mark, once this page has skipped its silent nodes."""
+        backlog, following, until = self._backlog, self._next, self.position.until
+        mark = max(backlog.partial_scan, following.partial_scan)
+        is_scan = self.unscanned or self.position.since == until
+        if is_scan and following.nodes:
+            mark = max(mark, PartialScan(replicas - majority(replicas)))
+        if any(each.nodes or each.partitions for each in (backlog, following)):
+            mark = mark.renewed(until)
+        following.partial_scan = mark if until < mark.until else PartialScan()
 
     def keep_promise(self, node: bytes, promised: int) -> None:
         """Make the next sweep check again that ``node`` was running at ``promised``, unless 0."""

@@ -88,7 +88,8 @@ class Backlog(NamedTuple):
     that it was not running at that time, its data directory has been rolled back. If a node has
     several pairs, only the last pair holds a time. Its earlier pairs carry other data, because
     older nodes ignore them but would reject a new field. Their numbers encode the set of partitions
-    for which the node answered the reader's last read."""
+    for which the node answered the reader's last read. An id that starts with 15 bytes 0xFF is no
+    node, but marks a reader whose first scan has skipped a node."""
     unwitnessed: Bitmap = b""
     """The waiting partitions that have no *witness*: none of the nodes that offered a long enough
     log took part in the reader's last read of the partition. Only a witness can show that the
