@@ -527,7 +527,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if len(self.siblings) == 1:
             return self.siblings if self.siblings[0].is_value_at(now_ms) else ()
         firsts: dict[bytes, Sibling] = {}
-        for sibling in _with_shared_expiry(sorted(self.siblings, key=_by_age)):
+        for sibling in _with_shared_expiry(_without_late_attempts(self.siblings)):
             if sibling.is_value_at(now_ms):
                 firsts.setdefault(sibling.write_id, sibling)
         return tuple(firsts.values())
@@ -617,6 +617,22 @@ def with_dormant_stamp(sibling: Sibling) -> Sibling:
 def without_stamp(sibling: Sibling) -> Sibling:
     """Return ``sibling`` without its expiry stamp."""
     return with_field(sibling, EXPIRY_FIELD, b"")
+
+
+def _without_late_attempts(siblings: Iterable[Sibling]) -> list[Sibling]:
+    """Sort ``siblings`` by age, and omit the attempts that were stored after a retry of the write.
+
+    Such an attempt may have been delayed until after the client's call, and would start the TTL
+    again. The versions of a CRDT all remain, because they have their own expiry rules.
+    """
+    retried_ids: set[bytes] = set()
+    by_age = []
+    for sibling in sorted(siblings, key=_by_age):
+        if sibling.write_id not in retried_ids:
+            by_age.append(sibling)
+            if sibling.retried and TYPE_FIELD not in sibling.value_fields:
+                retried_ids.add(sibling.write_id)
+    return by_age
 
 
 def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:

@@ -107,3 +107,21 @@ def test_a_stale_replica_does_not_give_a_recreated_crdt_the_old_expiry(between):
     stale = changed(written(EMPTY, 1, data_type=b"set"), 2, 50)
     recreated = written(written(stale, 3, between), 4, data_type=b"set")
     assert expiry_times(stale, written(recreated, 5, data_type=b"set")) == [0]
+
+
+def attempt_at(at_ms: int, *, is_retry: bool) -> Record:
+    """Return a replica that has only this attempt of a write with a TTL of 100 ms."""
+    sibling = Sibling(Dot(at_ms, 1, 1), b"v", timestamp_at(at_ms), b"id", is_retry, at_ms + 100)
+    return EMPTY.update(NOTHING_SEEN, sibling)
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_an_attempt_that_follows_a_retry_does_not_extend_the_ttl(is_retry):
+    retry, late = attempt_at(10, is_retry=True), attempt_at(50, is_retry=is_retry)
+    assert [len(retry.merge(late).values(now_ms)) for now_ms in (109, 110)] == [1, 0]
+    assert expiry_times(retry, changed(late, 60, 500)) == [500]
+
+
+def test_an_attempt_that_precedes_a_retry_does_not_shorten_the_ttl():
+    record = attempt_at(10, is_retry=False).merge(attempt_at(50, is_retry=True))
+    assert [len(record.values(now_ms)) for now_ms in (149, 150)] == [1, 0]

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from dynamo_py.backup.sending import hybrid_time, restore_keys
+from dynamo_py.causality import decode_record
 from dynamo_py.errors import DeadlineExceeded, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.requests.coordinator.replicas.arcs import ArcReplies
@@ -55,6 +56,27 @@ def test_a_hung_node_does_not_start_the_ttl_of_a_retried_write_again(write):
                 sim.resume(hung)
                 await trio.sleep(1)
                 assert not (await sim.store.bucket("b").get("k", r=3)).exists
+
+    Simulation(seed=4, nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("write", ["overwrite", "overwrite_many", "update"])
+def test_a_late_attempt_at_a_node_that_lacks_the_retry_does_not_start_the_ttl_again(write):
+    async def main(sim):
+        await sim.wait_converged()
+        arbiter = (await sim.store.admin.explain("b", "k")).primaries[0]
+        machine = sim.host(int(arbiter[1:])).machine
+        others = {sim.host(k).machine for k in sim.nodes} - {machine}
+        async with sim.client("app") as store:
+            await idle(store, 100)  # The tolerance for clock drift then exceeds the delay.
+            delays_s = {("app", machine): 8} | {(each, machine): 20 for each in others}
+            heal, heal_s = sim.network.slow(delays_s), sim.now + 8.5
+            await WRITES[write](store.bucket("b"))
+            await trio.sleep_until(heal_s)
+            heal()
+            assert not (await sim.store.bucket("b").get("k", r=3)).exists
+            record = decode_record((await sim.store.low_level.get(b"b\0k")).record)
+            assert len(record.siblings) == 2, "both attempts were stored"
 
     Simulation(seed=4, nodes=3, partitions=4).run(main)
 

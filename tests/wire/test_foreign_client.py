@@ -80,9 +80,13 @@ def values_of(record: bytes, now_ms: int) -> list[bytes]:
     assert record[0] == 2
     _, siblings, _, _ = unpack(record[1:])
     values: dict[bytes, bytes] = {}
-    for _, value, _, write_id, _, expires_ms in sorted(siblings, key=lambda s: (s[2], s[0])):
-        if value is not None and (expires_ms == 0 or now_ms < expires_ms):
+    retried_ids = set()
+    for _, value, _, write_id, retried, expires_ms in sorted(siblings, key=lambda s: (s[2], s[0])):
+        is_late = write_id in retried_ids
+        if value is not None and not is_late and (expires_ms == 0 or now_ms < expires_ms):
             values.setdefault(write_id, value)
+        if retried:
+            retried_ids.add(write_id)
     return list(values.values())
 
 
