@@ -105,11 +105,12 @@ async def test_a_node_that_expects_a_token_in_vain_finds_that_it_is_spare(cluste
 
 async def test_the_target_is_kept_while_the_next_giver_is_copying(cluster, autojump_clock):
     owners = await cluster(LEAVE, late=())
-    owners[5].receivers.held.add(CopyPartition)
+    owners[5].receivers.requests_left = dict.fromkeys(range(8), 10**6)
     target = owners[0].sender._target_ring.latest()
-    await trio.sleep(STALLED_S / 2)
-    assert 0 < len(owners[0].receivers.of(AskGiverIdle)) <= STALLED_S / 2 / ASK_GIVER_S + 1
+    await trio.sleep(3 * STALLED_S)
+    assert 0 < len(owners[0].receivers.of(AskGiverIdle)) <= 3 * STALLED_S / ASK_GIVER_S + 1
     assert all(owner.sender._target_ring.latest() == target for owner in owners)
+    assert [k for k, owner in enumerate(owners) if owner.receivers.of(CopyPartition)] == [5]
 
 
 async def test_an_earlier_release_is_not_asked_and_the_stall_still_ends(

@@ -205,7 +205,8 @@ class TransferSender:
     def report_idle(self, request: AskGiverIdle) -> GiverIdle:
         """Tell a node that waits for this node's tokens whether it waits in vain."""
         is_same_state = self._state_digests() == (request.table_digest, request.members_digest)
-        return GiverIdle(is_same_state and self._is_idle)
+        is_copying = self._has_moves and not self._blocked
+        return GiverIdle(is_same_state and self._is_idle, is_same_state and is_copying)
 
     def blocked(self) -> dict[int, Obstacle]:
         """Return, for each token that the last round could not transfer, the reason."""
@@ -246,6 +247,8 @@ class TransferSender:
                 reply = await ask(self._peers, view, giver, AskGiverIdle(*digests), wait_s=REPLY_S)
             except DynamoError:
                 return False
+            if reply.is_copying:
+                self._target_ring.keep_waiting()
             if not reply.is_idle:
                 return False
         return bool(givers) and self._state_digests() == digests

@@ -13,8 +13,8 @@ move twice. The target is recomputed only in these cases:
   otherwise pass the token back and forth for ever.
 - The nodes that should move next are idle (`awaited_givers`). Nodes that restart or learn of a
   change at different moments claim from different rings, and may each wait for the other.
-- No token has moved for `STALLED_S`, and this node has no tokens to give away. This covers a giver
-  that cannot be asked.
+- No token has moved or been copied for `STALLED_S`, and this node has no tokens to give away. This
+  covers a giver that is blocked or cannot be asked.
 - No token has moved for `ORPHANED_S`, and some token still belongs to a removed member.
 
 A *claim* assigns all tokens to the members according to their weights. In the code, ``present`` is
@@ -110,6 +110,8 @@ class TargetRing:
         self._checked_s = 0.0
         """When the target was last checked against the ring."""
         self._asked_s = -math.inf
+        self._copying_s = -math.inf
+        """When a giver last reported that it is copying, so that the moves have not stalled."""
         self._gathers_until_s = -math.inf
         self._expects_until_s = -math.inf
         self._claimants: frozenset[bytes] = frozenset()
@@ -165,14 +167,16 @@ class TargetRing:
             return None
         giver, moves = schedule.next_moves(ring)
         wait_s = RELAY_S if moves == schedule.relayed else STALLED_S
-        if self._monotonic() - self._unchanged_since_s >= wait_s:
+        if self._monotonic() - max(self._unchanged_since_s, self._copying_s) >= wait_s:
             return None
         return giver, moves
 
     def ask_in_s(self) -> float:
         """Return the time from the last call of `owners` until `awaited_givers` is due."""
         target = self._target
-        if target is None or self._state.table.owners in (target.start, target.owners):
+        if target is None or self._state.table.owners == target.owners:
+            return math.inf
+        if self._state.table.owners == target.start and target.schedule is None:
             return math.inf  # Another claim would have the same result.
         since_s = max(self._unchanged_since_s, self._asked_s)
         return max(0.0, since_s + ASK_GIVER_S - self._checked_s)
@@ -191,6 +195,10 @@ class TargetRing:
         pairs = zip(self._state.table.owners, self._target.owners, strict=True)
         givers = {giver for giver, receiver in pairs if giver != receiver}
         return sorted(givers & self._membership.view.up)
+
+    def keep_waiting(self) -> None:
+        """Postpone the end of the target and its schedule, because a giver is still copying."""
+        self._copying_s = self._monotonic()
 
     def discard(self) -> None:
         """Make the next call of `owners` claim from the current ring."""
@@ -287,7 +295,7 @@ class TargetRing:
 
     def _is_valid(self, target: _Target, present: tuple[bytes, ...]) -> bool:
         """Return whether the cluster is still moving from ``target.start`` to its owners."""
-        if target is self._discarded or not self._is_same_claim(target.members):
+        if not self._is_same_claim(target.members):
             return False
         self._checked_s = self._monotonic()
         unchanged_s = self._checked_s - self._unchanged_since_s
@@ -296,10 +304,11 @@ class TargetRing:
         if present in (target.start, target.owners):
             return True  # Another claim would have the same result.
         givers = target.givers(present)
-        if givers is None:
-            return False  # A token has moved to a node other than its target owner.
+        if givers is None or target is self._discarded:
+            return False
         # A node that still has tokens to give away keeps its target even if the moves stall.
-        return self._me in givers.values() or unchanged_s < STALLED_S
+        stalled_s = min(unchanged_s, self._checked_s - self._copying_s)
+        return self._me in givers.values() or stalled_s < STALLED_S
 
 
 def _claim_inputs(members: MemberMap, region: str) -> object:

@@ -114,6 +114,8 @@ class GiverIdle(Message, frozen=True):
 
     is_idle: bool
     """Whether the node has the sender's table and members, and no token to give away now."""
+    is_copying: bool = False
+    """Whether it has the sender's table and members, and is moving tokens without an obstacle."""
 
 
 @node_request(206, since=6, changes_state=False)
