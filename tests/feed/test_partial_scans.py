@@ -69,8 +69,11 @@ async def test_the_write_arrives_while_another_log_is_left(sim, bucket):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2, 3])
 @simulated()
-async def test_a_backup_copies_the_partitions_that_have_only_a_skipped_log(sim, bucket):
+async def test_a_backup_copies_all_partitions_if_only_skipped_logs_may_be_left(
+    sim, bucket, replicas
+):
     async def sweep(position):
         asked = ReadChanges(b"b\0", position, skips_existing=True, for_backup=True)
         return await sim.store.low_level.requests.ask(asked, timeout_s=30)
@@ -81,9 +84,8 @@ async def test_a_backup_copies_the_partitions_that_have_only_a_skipped_log(sim, 
     position = FeedPosition(start.since, backlog=Backlog(start.backlog.nodes), region=start.region)
     sim.restart(3)
     await sim.wait_converged()
-    await set_replicas(sim, 1)
-    view = sim.nodes[3].view
-    assert set((await sweep(position)).expired) == view.placement.partitions_of(view.me) != set()
+    await set_replicas(sim, replicas)
+    assert len((await sweep(position)).expired) == (8 if replicas < 3 else 0)
 
 
 def swept(position, until, *, skips=False, replicas=3):

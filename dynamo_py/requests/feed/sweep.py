@@ -80,14 +80,13 @@ def verdict_of(states: Sequence[LogState], *, is_strict: bool, has_witness: bool
     change to its replica eventually. A backup cannot wait for that, so it sets ``is_strict``.
 
     That one log must be a *witness*: the reader must not have advanced without it. Otherwise, the
-    reader may have seen states that only the other replicas had, and that they have lost. A backup
-    always needs a witness, because it may lack old writes of the nodes that it has skipped.
+    reader may have seen states that only the other replicas had, and that they have lost.
     """
     count = Counter(states)
     complete, unknown = count[LogState.COMPLETE], count[LogState.UNKNOWN]
     overlapping = overlapping_count(len(states))
     has_majority = len(states) - unknown >= majority(len(states))
-    if has_majority and complete >= overlapping and (has_witness or not is_strict):
+    if has_majority and complete >= overlapping:
         return Verdict.READ
     if has_majority and is_strict:
         return Verdict.EXPIRED  # Copying the partition is better than waiting for another log.
