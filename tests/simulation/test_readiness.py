@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from dynamo_py.background.copying.copier import PartitionCopier
 from dynamo_py.node.readiness import GONE_S
 from dynamo_py.runtime.lifetimes import background
 from dynamo_py.server.http.health import Health
@@ -121,7 +122,10 @@ def test_all_nodes_get_ready_at_the_first_start_and_after_a_restart_with_one_los
 
 
 @pytest.mark.parametrize("is_formed", [True, False], ids=["began in sync", "began empty"])
-def test_a_restart_of_all_nodes_does_not_wait_for_a_rebalancing(is_formed):
+def test_a_restart_of_all_nodes_does_not_wait_for_a_rebalancing(is_formed, monkeypatch):
+    async def hang(*args, **named) -> None:
+        await trio.sleep_forever()
+
     async def main(sim: Simulation) -> None:
         def bootstrapping() -> int:
             return sum(bool(node.in_sync_replicas.incomplete()) for node in sim.nodes.values())
@@ -129,8 +133,13 @@ def test_a_restart_of_all_nodes_does_not_wait_for_a_rebalancing(is_formed):
         await fill(sim)
         sim.crash(5)
         await eventually(lambda: len(sim.nodes[1].view.up) == 4)
+        # No bootstrap can finish, so a node that waited for one would never be ready.
+        monkeypatch.setattr(PartitionCopier, "catch_up", hang)
         await sim.store.admin.remove("n5")
-        await eventually(lambda: bootstrapping() >= 2, poll_s=POLL_S)
+        await eventually(lambda: all(len(node.view.ring.nodes) == 4 for node in sim.nodes.values()))
+        for node in sim.nodes.values():
+            await node.copies.change_log.wait_flushed()  # This commits the replicas' states too.
+        assert bootstrapping() >= 2
         sim.power_off("n1", "n2", "n3", "n4")
         sim.power_on("n1", "n2", "n3", "n4")
         await eventually(lambda: is_ready(sim, 1, 2, 3, 4), poll_s=POLL_S)
