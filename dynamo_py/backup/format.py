@@ -202,6 +202,8 @@ class LogPosition(msgspec.Struct, omit_defaults=True):
     """An earlier time for each node whose log could not be read, by node id."""
     region: str = ""
     """The id of the region whose logs these are. It is empty for a cluster's first region."""
+    replicas: int = 0
+    """The number of replicas that each key had, or 0 if a release before 0.7 took the backup."""
 
 
 class RegionLag(msgspec.Struct):

@@ -28,6 +28,7 @@ from dynamo_py.backup.chains.positions import (
     current_positions,
     deferred_partitions,
     feed_position,
+    has_fewer_replicas,
     read_page,
     with_backlog,
 )
@@ -114,6 +115,8 @@ async def _attempt_increment(
                 await trio.to_thread.run_sync(files.store_settings, settings)
                 # `reason` says why all keys are copied. It is empty if the change logs can be used.
                 reason = await trio.to_thread.run_sync(_reason_to_copy_all, chain, settings)
+                if has_fewer_replicas(positions, chain.last.manifest.positions):
+                    reason = "the cluster keeps fewer replicas than at the previous backup"
                 if are_of_different_regions(chain.last.manifest.positions, positions):
                     reason = "the previous backup was taken in another region"
                 copier = RecordCopier(run, files, cut)

@@ -20,7 +20,9 @@ from dynamo_py.errors import CursorExpired, QuorumNotMet, WrongState
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
+from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
+from simulated_feeds import until
 
 pytestmark = pytest.mark.slow
 
@@ -231,6 +233,37 @@ def test_expiry_times_and_keys_that_a_resolver_hides_are_followed(simulate):
         assert (await trial.add_and_compare()).deleted == 1
 
     simulate(story, nodes=1)
+
+
+@pytest.mark.parametrize("change", ["N is lowered", "nodes leave"])
+def test_a_write_that_only_a_skipped_node_had_is_saved_after_the_others_depart(simulate, change):
+    async def story(trial):
+        sim, admin, view = trial.sim, trial.store.admin, trial.sim.nodes[1].view
+        await trial.store.bucket("plain").put("other", b"x", w=3)
+        record = (await trial.store.low_level.get(b"plain\0other")).record
+        put = ReplicaPut(view.partition_of(b"plain\0k"), b"plain\0k", 0, record)
+        numbers = {node.view.me: k for k, node in sim.nodes.items()}
+        first, *others = map(numbers.get, view.preference_list(put.partition).primaries)
+        for k in others:  # The skipped node's log is the longest, so it is never extended.
+            sim.nodes[k].copies.change_log.start_again()
+        sim.pause(first)
+        await trio.sleep(20)
+        sim.nodes[first].replica.merge([put], lambda error: None)
+        await trio.sleep(10)
+        assert (await back_up(trial.place, trial.store)).keys == {"plain": 1}
+        sim.resume(first)
+        await sim.wait_converged()
+        if change == "N is lowered":
+            await admin.set_replicas(1, force=True)
+        else:
+            for k in others:
+                await admin.leave(f"n{k}", force=True)
+                await until(lambda k=k: k not in sim.nodes)
+        await sim.wait_converged()
+        assert "fewer replicas" in (await trial.add_and_compare()).increment.copy_reason
+        assert not (await trial.add_and_compare()).increment.copied
+
+    simulate(story)
 
 
 def test_one_of_two_concurrent_increments_stops_even_without_file_locks(simulate, monkeypatch):

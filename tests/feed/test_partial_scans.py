@@ -8,7 +8,7 @@ import trio
 from dynamo_py.requests.feed.partial_scans import REPAIR_TIME
 from dynamo_py.requests.feed.sharing import sharing_key
 from dynamo_py.requests.feed.sweep import Sweep, started
-from dynamo_py.wire.client.changes import Backlog, FeedPosition, ReadChanges
+from dynamo_py.wire.client.changes import Backlog, FeedPosition
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import is_expired, read_all
 from simulated_feeds import NO_REPAIR, simulated, until
@@ -66,26 +66,6 @@ async def test_the_write_arrives_while_another_log_is_left(sim, bucket):
     cursor, _ = await scan_without_first_primary(sim, bucket)
     await set_replicas(sim, 2)
     assert (await read_all(bucket, cursor))[0] == [("k", 1)]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("replicas", [1, 2, 3])
-@simulated()
-async def test_a_backup_copies_all_partitions_if_only_skipped_logs_may_be_left(
-    sim, bucket, replicas
-):
-    async def sweep(position):
-        asked = ReadChanges(b"b\0", position, skips_existing=True, for_backup=True)
-        return await sim.store.low_level.requests.ask(asked, timeout_s=30)
-
-    sim.crash(3)
-    await trio.sleep(20)
-    start = (await sweep(FeedPosition())).next
-    position = FeedPosition(start.since, backlog=Backlog(start.backlog.nodes), region=start.region)
-    sim.restart(3)
-    await sim.wait_converged()
-    await set_replicas(sim, replicas)
-    assert len((await sweep(position)).expired) == (8 if replicas < 3 else 0)
 
 
 def swept(position, until, *, skips=False, replicas=3):

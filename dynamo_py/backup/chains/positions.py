@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from dynamo_py.backup.format import BackupError, LogPosition, Scope
 from dynamo_py.backup.sending import MESSAGE_S, until_answered
 from dynamo_py.client.routing.requests import TIMEOUT_S, Requests, ask_for
@@ -56,13 +58,14 @@ async def current_positions(
     read = partial(read_page, requests, cut=b"", wait_s=min(wait_s, POSITION_S_MAX))
     positions = {}
     try:
+        replicas = await _replica_count(requests, wait_s=min(wait_s, POSITION_S_MAX))
         for bucket, prefix in scope.prefix_by_bucket.items():
             # Start a new feed that skips the existing keys, and read to the end of its first sweep,
             # at which `until` becomes 0.
             position = (await read(prefix, FeedPosition())).next
             while position.until:
                 position = (await read(prefix, position)).next
-            start = LogPosition(position.since, region=position.region)
+            start = LogPosition(position.since, region=position.region, replicas=replicas)
             positions[bucket] = with_backlog(start, position.backlog)
     except Damaged:
         return {}  # The intact keys are still worth saving.
@@ -71,6 +74,21 @@ async def current_positions(
             raise
         return {}
     return positions
+
+
+async def _replica_count(requests: Requests, *, wait_s: float) -> int:
+    ask = partial(ask_for, requests, GetRing(), timeout_s=Patience(min(wait_s, MESSAGE_S)))
+    ring = await until_answered(requests, ask, wait_s=wait_s)
+    return min(ring.replicas, len(set(ring.owners)))
+
+
+def has_fewer_replicas(now: dict[str, LogPosition], before: dict[str, LogPosition]) -> bool:
+    """Return whether the number of replicas has fallen between two values of `Manifest.positions`.
+
+    A backup misses a write that only an unreachable node has. An increment finds it in another
+    replica's log after a repair, but that replica may now be gone.
+    """
+    return any(now[each].replicas < before[each].replicas for each in now.keys() & before.keys())
 
 
 def are_of_different_regions(one: dict[str, LogPosition], other: dict[str, LogPosition]) -> bool:
@@ -107,7 +125,7 @@ def with_backlog(position: LogPosition, backlog: Backlog) -> LogPosition:
     nodes = dict(position.nodes)
     for node, since in backlog.nodes:
         nodes[node.hex()] = min(since, nodes.get(node.hex(), position.since))
-    return LogPosition(position.since, nodes, position.region)
+    return replace(position, nodes=nodes)
 
 
 def feed_position(position: LogPosition) -> FeedPosition:

@@ -44,7 +44,6 @@ from dynamo_py.requests.coordinator.retries import STARTS_MAX, PlacementChanged
 from dynamo_py.requests.coordinator.scan import confirm_proposals
 from dynamo_py.requests.coordinator.strong_expiry import decide_expiries
 from dynamo_py.requests.feed.listing import LISTED_PARTITIONS_MAX
-from dynamo_py.requests.feed.partial_scans import BACKUP_SKIPPED_MAX
 from dynamo_py.requests.feed.rounds import LateReplies, Rounds
 from dynamo_py.requests.feed.states import read_states
 from dynamo_py.requests.feed.sweep import (
@@ -487,20 +486,11 @@ class _PageReader:
         # A partition with a majority of complete logs, and no other replies, is normally read.
         unusual = self._without_majority(self._view.placement.bitmaps[node] for node in lists)
         unusual |= bitmap_of(at for at, _ in self._states if at in self._partitions)
-        if self._may_have_skipped_all():
+        if self._view.ring.replicas_in_force <= sweep.unscanned_logs_max:
             self._expired.update(self._partitions)
             return
         for partition in members_of(unusual):
             self._judge_partition(partition)
-
-    def _may_have_skipped_all(self) -> bool:
-        """Return whether so few replicas are left that the reader's scan may have skipped all."""
-        backlog, replicas = self._sweep.position.backlog, self._view.ring.replicas_in_force
-        # A backup's position has no mark, but still names the nodes that it has skipped. Only its
-        # retries have deferred partitions.
-        if self._asked.for_backup and backlog.nodes and not backlog.partitions:
-            return replicas <= BACKUP_SKIPPED_MAX
-        return replicas <= self._sweep.unscanned_logs_max
 
     def _judge_partition(self, partition: int) -> None:
         """Defer or expire the partition, unless its logs are good enough to read it.

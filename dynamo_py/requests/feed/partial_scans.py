@@ -16,9 +16,6 @@ from dynamo_py.causality import timestamp_at
 
 REPAIR_TIME = timestamp_at(3_600_000)
 """Minimum time for which the mark stays after all nodes have answered the reader."""
-BACKUP_SKIPPED_MAX = 2
-"""Number of a partition's primaries that a backup is assumed to have skipped, if it has skipped any
-node. It does not record its N, so this is the most that N = 5 allows."""
 _ID_PREFIX = b"\xff" * 15
 
 
