@@ -9,6 +9,7 @@ import trio
 
 from dynamo_py.background.copying.history import HistoryInquiry
 from dynamo_py.background.ownership_transfer.sender import TransferSender
+from dynamo_py.background.ownership_transfer.target_ring import TargetRing
 from dynamo_py.background.recovery.witnesses import WitnessedBootstrap
 from dynamo_py.errors import DynamoError
 from dynamo_py.storage.engine import Space
@@ -65,6 +66,8 @@ async def wait_in_sync(sim, *numbers):
 async def write_old_value(sim, third, monkeypatch):
     """Make V, W and ``third`` the primaries of partition 0, and return a key that they store."""
     monkeypatch.setattr(TransferSender, "run_round", lambda self: trio.Event().wait())
+    # The test moves all tokens itself, so no node's target has these moves.
+    monkeypatch.setattr(TargetRing, "is_off_course", lambda self: False)
     view, bucket = sim.nodes[U].view, sim.store.bucket(BUCKET)
     key = next(k for k in map(str, range(99)) if view.partition_of(routing_key(BUCKET, k)) == 0)
     await give(sim, dict(enumerate([V, W, W, third, X, Y, third, U])), EVERYONE)
