@@ -33,6 +33,9 @@ class DirectPayloads:
         self._own: dict[int, Payload] = {}
         self._received: dict[bytes, dict[int, Payload]] = {}
         self._probed_at: dict[bytes, float] = {}
+        self._suspected: set[bytes] = set()
+        """The members that have become suspect since their last probe. They are no contacts, but
+        may still take this node for a contact, so they get its announcements."""
         self.announce_at = math.inf
         """The time at which to send this node's payloads to all contacts."""
 
@@ -65,6 +68,7 @@ class DirectPayloads:
             return
         if isinstance(message.body, Ping | Ack):
             self._probed_at[node] = now
+            self._suspected.discard(node)
         # Other topics are kept, because a restarted member may ask for its earlier payloads.
         for topic, payload in payloads.items():
             received = self._received.setdefault(node, {})
@@ -74,8 +78,12 @@ class DirectPayloads:
 
     def release(self, now: float, node: bytes) -> None:
         """Turn the direct payloads of a member that is not alive into ordinary payloads."""
-        self._probed_at.pop(node, None)
         payloads, known = self._received.pop(node, None), self._membership.table.get(node)
+        if known is not None and known.state is State.SUSPECT:
+            self._suspected.add(node)
+        else:
+            self._suspected.discard(node)
+            self._probed_at.pop(node, None)
         if payloads and known is not None:
             self._membership.apply(now, Update(msgspec.structs.replace(known, payloads=payloads)))
 
@@ -87,7 +95,10 @@ class DirectPayloads:
         return max(filter(None, both), default=None)
 
     def is_contact(self, now: float, node: bytes) -> bool:
-        """Return whether a member has recently sent a ping or an ack."""
+        """Return whether a member has recently sent a ping or ack, and not been suspect since."""
+        return node not in self._suspected and self._has_probed(now, node)
+
+    def _has_probed(self, now: float, node: bytes) -> bool:
         return now < self._probed_at.get(node, -math.inf) + CONTACT_PERIODS * self._config.period_s
 
     def take_audience(self, now: float) -> list[Member]:
@@ -95,5 +106,5 @@ class DirectPayloads:
         if now < self.announce_at:
             return []
         self.announce_at = math.inf
-        contacts = (node for node in self._probed_at if self.is_contact(now, node))
+        contacts = (node for node in self._probed_at if self._has_probed(now, node))
         return list(filter(None, map(self._membership.table.get, contacts)))

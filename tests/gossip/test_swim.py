@@ -317,6 +317,18 @@ def test_a_member_whose_link_is_lost_can_refute():
     assert harness.core.statistics().suspect == 0
 
 
+@pytest.mark.parametrize("state", [State.ALIVE, State.SUSPECT, State.DOWN])
+def test_an_urgent_payload_reaches_a_contact_that_has_been_suspect(state):
+    harness = Harness(peers=2)
+    harness.receive(other(1), Ping(1, ME.node))
+    harness.step(LinkLost("node-1:1"))
+    harness.receive(other(2), Gossip(), Update(other(1, 1, state)))
+    assert not harness.core.is_contact(harness.now, b"\x01")
+    harness.step(SetPayload(1, 1, b"x", is_direct=True, is_urgent=True))
+    audience = harness.core._direct.take_audience(harness.now + 1)
+    assert [member.node for member in audience] == ([] if state is State.DOWN else [b"\x01"])
+
+
 def test_a_new_link_to_a_suspect_has_it_probed_at_once():
     harness = Harness(peers=3)
     harness.receive(other(2), Gossip(), Update(other(1, 0, State.SUSPECT)))
