@@ -268,9 +268,10 @@ async def polled(bucket, cursor):
 @simulated()
 async def test_a_skipped_node_that_answers_alone_does_not_disqualify_a_witness(sim, bucket, lost):
     await fill(bucket, KEYS)
+    cursor = await cursor_now(bucket)  # A cursor that starts in the outage would expire anyway.
     sim.crash(3)
     await trio.sleep(20)
-    cursor = await cursor_now(bucket)
+    _, cursor = await read_all(bucket, cursor)
     await trio.sleep(1)
     await rolling_restart(sim, 3)
     sim.pause(1)
