@@ -34,10 +34,10 @@ class DirectPayloads:
         self._received: dict[bytes, dict[int, Payload]] = {}
         self._probed_at: dict[bytes, float] = {}
         self._suspected: set[bytes] = set()
-        """The members that have become suspect since their last probe. They are no contacts, but
-        may still take this node for a contact, so they get its announcements."""
+        """The members that have become suspect since their last probe. They are not contacts, but
+        still get announcements, because this node may still be one of their contacts."""
         self.announce_at = math.inf
-        """The time at which to send this node's payloads to all contacts."""
+        """The time at which to announce this node's payloads."""
 
     def publish(self, now: float, topic: int, payload: Payload, *, is_urgent: bool) -> None:
         """Replace one of this node's payloads. Raises `GossipError` if it is invalid."""
@@ -102,9 +102,9 @@ class DirectPayloads:
         return now < self._probed_at.get(node, -math.inf) + CONTACT_PERIODS * self._config.period_s
 
     def take_audience(self, now: float) -> list[Member]:
-        """Return the contacts if an announcement is due, and count it as sent."""
+        """If an announcement is due, count it as sent, and return the recently probed members."""
         if now < self.announce_at:
             return []
         self.announce_at = math.inf
-        contacts = (node for node in self._probed_at if self._has_probed(now, node))
-        return list(filter(None, map(self._membership.table.get, contacts)))
+        audience = (node for node in self._probed_at if self._has_probed(now, node))
+        return list(filter(None, map(self._membership.table.get, audience)))

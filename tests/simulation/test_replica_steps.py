@@ -18,6 +18,7 @@ from dynamo_py.testing.monitors.durability import DurabilityMonitor
 from dynamo_py.testing.workloads import Client
 from dynamo_py.testing.workloads.history_workload import HistoryWorkload
 from dynamo_py.testing.workloads.keys import numbered
+from simulated_regions import eventually
 
 PARTITIONS = 8
 
@@ -103,9 +104,9 @@ def test_a_distant_node_does_not_step_down_partition_by_partition():
 async def time_until(sim, is_reached):
     """Return how long it takes until the first node's current N satisfies ``is_reached``."""
     started_s, node = sim.now, sim.nodes[1]
-    with trio.fail_after(60):
-        while not is_reached(node.view.regions[node.view.region].current):  # noqa: ASYNC110
-            await trio.sleep(0.1)
+    await eventually(
+        lambda: is_reached(node.view.regions[node.view.region].current), timeout_s=60, poll_s=0.1
+    )
     return sim.now - started_s
 
 

@@ -483,12 +483,13 @@ class _PageReader:
             if self._states.get(address) is not LogState.TRIMMED:
                 self._states[address] = state
         self._judge_gaps()
-        # A partition with a majority of complete logs, and no other replies, is normally read.
-        unusual = self._without_majority(self._view.placement.bitmaps[node] for node in lists)
-        unusual |= bitmap_of(at for at, _ in self._states if at in self._partitions)
+        # The reader's scan may have skipped every replica that is left.
         if self._view.ring.replicas_in_force <= sweep.unscanned_logs_max:
             self._expired.update(self._partitions)
             return
+        # A partition with a majority of complete logs, and no other replies, is always read.
+        unusual = self._without_majority(self._view.placement.bitmaps[node] for node in lists)
+        unusual |= bitmap_of(at for at, _ in self._states if at in self._partitions)
         for partition in members_of(unusual):
             self._judge_partition(partition)
 
@@ -549,6 +550,7 @@ class _PageReader:
 
     def _verdict(self, partition: int, logs: dict[bytes, LogState]) -> Verdict:
         """Decide whether to read, defer or expire the partition, given the states of its logs."""
+        # After a partial scan, some log must come from a node that the scan has not skipped.
         usable = sum(log in (LogState.COMPLETE, LogState.UNKNOWN) for log in logs.values())
         if usable <= self._sweep.unscanned_logs_max and self._sweep.last_read_of(partition):
             return Verdict.EXPIRED

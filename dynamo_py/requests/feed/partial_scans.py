@@ -1,8 +1,9 @@
 """The mark of a cursor whose first scan has skipped a node. This module is pure.
 
 The scan misses a write that only the skipped primaries have, and the reader never lists their older
-log entries. It finds the write in another primary's log, after a repair. So until that repair is
-surely over, the cursor needs more complete logs than the scan can have skipped.
+log entries. It finds the write in another primary's log, after a repair. So for `REPAIR_TIME`,
+the cursor needs more complete logs than the scan can have skipped. Copies of a skipped log count
+too, which is a known issue (docs/design/change-feed.md).
 
 Older releases would reject another field in a `Backlog`. The mark therefore travels as the promise
 of a node that does not exist, which they drop.
