@@ -5,7 +5,7 @@
    and then read the settings.
 3. Without a cut, wait for replicas that lack acknowledged writes, because their logs lack them too.
 4. Read the logs from the previous link's position, and save each listed key as of the cut.
-5. Copy the partitions whose logs do not reach back that far.
+5. Copy the partitions whose logs do not reach back that far, or have mostly moved since.
 6. Make sure that release 0.3 rejects the chain, and store the increment's manifest.
 
 An interrupted increment is started again instead of resumed, so that it can still be a cut. So is
@@ -133,7 +133,9 @@ async def _attempt_increment(
                 positions[bucket] = with_backlog(positions[bucket], changes.backlogs[bucket])
             manifest = await copier.manifest(CHAIN_FORMAT, description.began, positions)
             if changes.copied and not reason:
-                too_short = "the change logs do not reach back to the previous backup"
+                too_short = (
+                    "the change logs do not reach back to the previous backup, or have moved"
+                )
                 reason = DAMAGED.problem if manifest.damage else too_short
             manifest.lag = lag
             manifest.increment = Increment(

@@ -22,7 +22,7 @@ from dynamo_py.testing.small_bounds import small_bounds
 from dynamo_py.wire.levels import LEVEL_WITH_STRONG
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import cursor_now, read_all
-from simulated_feeds import until
+from simulated_feeds import replace_nodes, until
 
 pytestmark = pytest.mark.slow
 
@@ -66,9 +66,9 @@ def simulate(tmp_path, monkeypatch):
         await trio.lowlevel.checkpoint()
         return call(*arguments)
 
-    def simulate(story, nodes=3, **settings):
+    def simulate(story, nodes=3, seed=1, **settings):
         with small_bounds():
-            sim = Simulation(1, nodes, partitions=8, **settings)
+            sim = Simulation(seed, nodes, partitions=8, **settings)
             sim.run(lambda sim: story(Trial(sim, tmp_path)))
 
     monkeypatch.setattr(trio.to_thread, "run_sync", without_thread)
@@ -235,8 +235,11 @@ def test_expiry_times_and_keys_that_a_resolver_hides_are_followed(simulate):
     simulate(story, nodes=1)
 
 
-@pytest.mark.parametrize("change", ["N is lowered", "nodes leave"])
-def test_a_write_that_only_a_skipped_node_had_is_saved_after_the_others_depart(simulate, change):
+@pytest.mark.parametrize("change", ["N is lowered", "N falls and rises", "leaves", "replacements"])
+@pytest.mark.parametrize("seed", [1, 7])
+def test_a_write_that_only_a_skipped_node_had_is_saved_after_the_others_depart(
+    simulate, change, seed
+):
     async def story(trial):
         sim, admin, view = trial.sim, trial.store.admin, trial.sim.nodes[1].view
         await trial.store.bucket("plain").put("other", b"x", w=3)
@@ -253,17 +256,22 @@ def test_a_write_that_only_a_skipped_node_had_is_saved_after_the_others_depart(s
         assert (await back_up(trial.place, trial.store)).keys == {"plain": 1}
         sim.resume(first)
         await sim.wait_converged()
-        if change == "N is lowered":
-            await admin.set_replicas(1, force=True)
-        else:
+        if change == "replacements":
+            await replace_nodes(sim, others)
+        elif change == "leaves":
             for k in others:
                 await admin.leave(f"n{k}", force=True)
                 await until(lambda k=k: k not in sim.nodes)
+        else:
+            await admin.set_replicas(1, force=True)
         await sim.wait_converged()
-        assert "fewer replicas" in (await trial.add_and_compare()).increment.copy_reason
+        if change == "N falls and rises":
+            await admin.set_replicas(3)
+            await sim.wait_converged()
+        assert put.partition in (await trial.add_and_compare()).increment.copied[""]
         assert not (await trial.add_and_compare()).increment.copied
 
-    simulate(story)
+    simulate(story, seed=seed)
 
 
 def test_one_of_two_concurrent_increments_stops_even_without_file_locks(simulate, monkeypatch):

@@ -441,6 +441,8 @@ async def test_a_cursor_survives_an_outage_a_lost_disk_and_joins(sim, bucket, sk
     await restart(sim, skipped)
     await rolling_restart(sim, wiped, wipe=True)
     await grow(sim, 2)
+    # The reader has started during the outage, so it can also get keys from before its cursor.
+    _, cursor = await read_all(bucket, cursor)
     await write_and_read(bucket, cursor, 1)
 
 

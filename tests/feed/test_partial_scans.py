@@ -11,7 +11,7 @@ from dynamo_py.requests.feed.sweep import Sweep, started
 from dynamo_py.wire.client.changes import Backlog, FeedPosition
 from dynamo_py.wire.peer.replicas import ReplicaPut
 from feeds import is_expired, read_all
-from simulated_feeds import NO_REPAIR, simulated, until
+from simulated_feeds import NO_REPAIR, fill, grow, replace_nodes, simulated, until
 
 NODE = b"n" * 16
 
@@ -24,6 +24,8 @@ async def scan_without_first_primary(sim, bucket, *, reads_again=False):
     partition = view.partition_of(b"b\0k")
     first, *others = (numbers[each] for each in view.preference_list(partition).primaries)
     put = ReplicaPut(partition, b"b\0k", 0, record)
+    for k in others:  # The skipped node's log is the longest, so it is never extended.
+        sim.nodes[k].copies.change_log.start_again()
     sim.pause(first)
     await trio.sleep(20)
     sim.nodes[first].replica.merge([put], lambda error: None)
@@ -66,6 +68,33 @@ async def test_the_write_arrives_while_another_log_is_left(sim, bucket):
     cursor, _ = await scan_without_first_primary(sim, bucket)
     await set_replicas(sim, 2)
     assert (await read_all(bucket, cursor))[0] == [("k", 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [7, 8])
+def test_the_write_arrives_after_copies_of_the_skipped_log_have_replaced_the_others(seed):
+    @simulated(seed=seed, **NO_REPAIR)
+    async def story(sim, bucket):
+        cursor, others = await scan_without_first_primary(sim, bucket)
+        await replace_nodes(sim, others)
+        seen, cursor = await read_all(bucket, cursor)
+        assert seen == [("k", 1)]
+        assert (await read_all(bucket, cursor))[0] == []
+
+    story()
+
+
+@pytest.mark.slow
+@simulated(**NO_REPAIR)
+async def test_one_new_primary_repeats_no_key(sim, bucket):
+    await fill(bucket, 20)
+    sim.pause(1)
+    await trio.sleep(20)
+    _, cursor = await read_all(bucket)
+    sim.resume(1)
+    await sim.wait_converged()
+    await grow(sim, 1)
+    assert (await read_all(bucket, cursor))[0] == []
 
 
 def swept(position, until, *, skips=False, replicas=3):

@@ -69,6 +69,16 @@ async def grow(sim, count):
     await sim.wait_converged()
 
 
+async def replace_nodes(sim, numbers):
+    """Add a node for each of ``numbers``, which then leaves."""
+    for k in numbers:
+        sim.add()
+        await trio.sleep(60)
+        await sim.store.admin.leave(f"n{k}")
+        await until(lambda k=k: k not in sim.nodes)
+        await trio.sleep(30)
+
+
 async def until(condition):
     for _ in range(1200):
         if condition():

@@ -44,6 +44,7 @@ from dynamo_py.requests.coordinator.retries import STARTS_MAX, PlacementChanged
 from dynamo_py.requests.coordinator.scan import confirm_proposals
 from dynamo_py.requests.coordinator.strong_expiry import decide_expiries
 from dynamo_py.requests.feed.listing import LISTED_PARTITIONS_MAX
+from dynamo_py.requests.feed.partial_scans import skippable_count
 from dynamo_py.requests.feed.rounds import LateReplies, Rounds
 from dynamo_py.requests.feed.states import read_states
 from dynamo_py.requests.feed.sweep import (
@@ -281,6 +282,8 @@ class _PageReader:
         """The logs whose inherited downtime is the outage of a node that the reader has skipped."""
         self._in_gap: set[tuple[int, bytes]] = set()
         """The logs that were serving no readers when their partition was last read."""
+        self._oldest = 0
+        """The time after which to list the logs that have moved during the sweep's period."""
         self._former_starts: dict[bytes, dict[int, int] | None] = {}
         """The start of each log by member and partition, or None if the member has not answered."""
 
@@ -289,6 +292,7 @@ class _PageReader:
         sweep = self._sweep = Sweep(await self._open(shared_end))
         first = max(self._partitions.start, sweep.position.offset.partition)
         self._partitions = range(first, self._partitions.stop)
+        self._oldest = sweep.oldest
         self._judge(await self._list(ignores_inherited=False))
         # A sweep may end only at a time that some node has promised. Otherwise, all clocks could
         # restart before that time, as they do after a rollback.
@@ -406,7 +410,26 @@ class _PageReader:
                 self._restarted.add(node)
                 del lists[node]
         self._rounds.silent |= self._restarted
+        # A write that the reader's scan has missed may now be listed only before that scan.
+        if self._oldest and self._with_few_old_logs(lists, self._sweep.unscanned_logs_max):
+            self._oldest = 0
+            return await self._list(ignores_inherited=ignores_inherited)
         return lists
+
+    def _with_few_old_logs(self, lists: dict[bytes, ChangedKeys], skipped_max: int) -> set[int]:
+        """Return the partitions that have new primaries, and at most ``skipped_max`` old ones.
+
+        A silent primary may be new too. A partition that the reader has never read is omitted.
+        """
+        if not skipped_max:
+            return set()
+        newcomers = Counter(at for each in lists.values() for at in each.newcomers)
+        return {
+            at
+            for at, count in newcomers.items()
+            if at in self._partitions and self._sweep.last_read_of(at)
+            if len(lists.keys() & self._view.route(at).primaries) - count <= skipped_max
+        }
 
     def _side_rounds(self) -> Rounds:
         """Return rounds for questions about the past, which a restarted node can answer too."""
@@ -447,7 +470,7 @@ class _PageReader:
             self._asked.prefix,
             [(at, placement.digest(at), sweep.since(at, node)) for at in named],
             unscanned=[at for at in named if at in sweep.unscanned],
-            oldest=sweep.oldest,
+            oldest=self._oldest,
             until=sweep.position.until,
             # Only a new sweep has just read its end from a node's clock. Any other end comes from
             # the client, and must not advance a clock.
@@ -492,6 +515,11 @@ class _PageReader:
         unusual |= bitmap_of(at for at, _ in self._states if at in self._partitions)
         for partition in members_of(unusual):
             self._judge_partition(partition)
+        # A backup's position has no mark, so assume that the previous backup has skipped nodes.
+        if asked.for_backup and asked.position.since:
+            skipped_max = skippable_count(self._view.ring.replicas_in_force)
+            self._expired |= self._with_few_old_logs(lists, skipped_max)
+            self._deferred -= self._expired
 
     def _judge_partition(self, partition: int) -> None:
         """Defer or expire the partition, unless its logs are good enough to read it.

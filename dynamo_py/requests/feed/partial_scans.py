@@ -2,8 +2,10 @@
 
 The scan misses a write that only the skipped primaries have, and the reader never lists their older
 log entries. It finds the write in another primary's log, after a repair. So for `REPAIR_TIME`,
-the cursor needs more complete logs than the scan can have skipped. Copies of a skipped log count
-too, which is a known issue (docs/design/change-feed.md).
+the cursor needs more complete logs than the scan can have skipped.
+
+A new primary may have copied a skipped log, and replaced a primary that had logged the repair. If
+too few old primaries are left, the reader therefore lists the new primaries' logs from their start.
 
 Older releases would reject another field in a `Backlog`. The mark therefore travels as the promise
 of a node that does not exist, which they drop.
@@ -14,10 +16,16 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo_py.causality import timestamp_at
+from dynamo_py.requests.coordinator.replicas.quorum import majority
 
 REPAIR_TIME = timestamp_at(3_600_000)
 """Minimum time for which the mark stays after all nodes have answered the reader."""
 _ID_PREFIX = b"\xff" * 15
+
+
+def skippable_count(replicas: int) -> int:
+    """Return the largest number of a partition's primaries that a scan can skip."""
+    return replicas - majority(replicas)
 
 
 class PartialScan(NamedTuple):

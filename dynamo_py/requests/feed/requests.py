@@ -257,7 +257,17 @@ class LogRequests:
             log.downtimes_after(earliest),
             gaps,
             unmoved=list(unmoved),
+            newcomers=self._newcomers(asked),
         )
+
+    def _newcomers(self, asked: ListChanges) -> list[int]:
+        """Return the partitions whose log has started, moved or had a gap during the period."""
+        coverage = self._log.coverage
+        return [
+            partition
+            for partition, _, since in asked.partitions
+            if partition not in coverage or coverage[partition].last_event > since
+        ]
 
     def _unmoved_since(self, times: dict[int, int]) -> dict[int, int]:
         """Return the partitions of ``times`` whose log has not moved here since their time."""

@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 from dynamo_py.requests.coordinator.replicas.quorum import majority
 from dynamo_py.requests.feed.attendance import decode_attendance, encode_attendance
-from dynamo_py.requests.feed.partial_scans import PartialScan
+from dynamo_py.requests.feed.partial_scans import PartialScan, skippable_count
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, encode_bitmap, members_of
 from dynamo_py.wire.client.changes import (
     BACKLOG_TIMES_MAX,
@@ -232,7 +232,7 @@ class Sweep:
         mark = max(backlog.partial_scan, following.partial_scan)
         is_scan = self.unscanned or self.position.since == until
         if is_scan and following.nodes:
-            mark = max(mark, PartialScan(replicas - majority(replicas)))
+            mark = max(mark, PartialScan(skippable_count(replicas)))
         if any(each.nodes or each.partitions for each in (backlog, following)):
             mark = mark.renewed(until)
         following.partial_scan = mark if until < mark.until else PartialScan()

@@ -94,6 +94,9 @@ class ChangedKeys(Message, frozen=True):
     unmoved: list[Counter] = []
     """The partitions in `ListChanges.last_read` whose log this node has had since before that read.
     If the node took part in the read, so did this log."""
+    newcomers: list[Counter] = []
+    """The partitions whose readers this node has not served throughout the requested period,
+    because it was no primary in sync. Its log may be a copy of another primary's log."""
 
 
 class ListedArc(NamedTuple):
@@ -137,7 +140,7 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     """The earliest time in the reader's position. If the node has taken a log over from another
     node since the reader's last sweep, it lists that log from this time instead of the time in
     ``partitions``. The earlier owner may not have answered some sweeps, so the reader may still
-    lack older entries of that log."""
+    lack older entries of that log. It is 0 if the reader needs the whole log."""
     until: Stamp
     """The end of the period, inclusive."""
     advances: bool
