@@ -24,7 +24,11 @@ STAMP_AHEAD = (
     "a key's expiry time was set by a clock that was ahead, and may have overridden a later call:"
     " check its ttl, and call expire again if it is wrong"
 )
-_MESSAGES = {"expiry": RACED_EXPIRY, "clock": STAMP_AHEAD}
+RACED_TERMS = (
+    "siblings that merge by field have different X-Riak-Index headers, and the newest ones are"
+    " shown: write the key again if they do not fit the merged value"
+)
+_MESSAGES = {"expiry": RACED_EXPIRY, "clock": STAMP_AHEAD, "terms": RACED_TERMS}
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")
 _logged: dict[str, int] = {}

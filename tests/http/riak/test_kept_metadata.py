@@ -74,6 +74,22 @@ def test_an_update_warns_if_it_drops_the_index_term_of_a_sibling(node, ask, reso
     assert ("different X-Riak-Index headers" in caplog.text) == is_dropped
 
 
+@pytest.mark.parametrize("city", ["oslo", "rome", None])
+def test_a_get_warns_if_it_merges_siblings_with_different_terms(
+    node, ask, city, caplog, monkeypatch
+):
+    monkeypatch.setattr("dynamo_py.client.problems.undone_deletes._logged", {})
+    node.store.admin.set_bucket(f"moved-{city}", codec="json", resolver="fields")
+    key = f"/buckets/moved-{city}/keys/k"
+    ask("PUT", key, b'{"city":"oslo","n":0}', **HEADERS)
+    read = {"X-Riak-Vclock": ask("GET", key)[0].headers["X-Riak-Vclock"]}
+    moved = {"Content-Type": "application/json"} | ({"X-Riak-Index-city_bin": city} if city else {})
+    ask("PUT", key, json.dumps({"city": city, "n": 0}).encode(), **moved, **read)
+    ask("PUT", key, b'{"city":"oslo","n":1}', **HEADERS, **read)
+    assert json.loads(ask("GET", key)[1]) == {"city": city, "n": 1}
+    assert ("different X-Riak-Index headers" in caplog.text) == (city != "oslo")
+
+
 @pytest.mark.parametrize("ttl", [None, 1000])
 def test_a_transaction_keeps_the_headers_of_the_value_that_it_has_read(node, ask, ttl):
     bucket, key = node.store.bucket("strong/kept", codec="json"), f"ann-{ttl}"

@@ -7,7 +7,7 @@ fields that the client has read, from which a later write can tell which of them
 from __future__ import annotations
 
 from binascii import b2a_base64
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 
 import mmh3
@@ -94,7 +94,9 @@ class RiakObject:
         """The content of ``X-Riak-Vclock``, which is the context and possibly a baseline."""
         count_before_merge = len(siblings)
         if properties.resolver == BY_FIELD:
-            siblings = merged_by_field(siblings)
+            unmerged, siblings = siblings, merged_by_field(siblings)
+            if len(siblings) < len(unmerged) and _have_different_terms(unmerged):
+                self.suspect_kind = self.suspect_kind or "terms"
             self.vclock = _with_small_baseline(self.context, record, siblings)
         self.validator_s = 0
         """In a strong bucket, the date that conditions are compared with; otherwise 0."""
@@ -195,6 +197,15 @@ def _with_small_baseline(context: bytes, record: Record, merged: tuple[Sibling, 
     baseline = baseline_of(record, merged, digests_of)
     extended = context if baseline is None else with_baseline(context, baseline)
     return extended if len(extended) <= VCLOCK_BYTES_MAX else context
+
+
+def _have_different_terms(siblings: Sequence[Sibling]) -> bool:
+    """Return whether ``siblings`` differ in their ``X-Riak-Index-…`` headers."""
+    headers = {
+        frozenset(item for item in each.value_fields.items() if item[0].startswith(fields.INDEX))
+        for each in siblings
+    }
+    return len(headers) > 1
 
 
 def found_in(key: bytes, reply: Fetched, properties: BucketProperties) -> RiakObject:
