@@ -125,7 +125,8 @@ class ExpiryOrigin(NamedTuple):
     expires_ms: Annotated[int, msgspec.Meta(ge=0)] = NEVER_EXPIRES
     """The expiry time that this edit has set."""
     merged_ids: tuple[bytes, ...] = ()
-    """If the write ``write_id`` has merged values of several origins, their ``write_id``."""
+    """If the write ``write_id`` has merged values of several origins, their ``write_id``. An
+    origin that is itself a merge contributes its ``merged_ids`` instead."""
 
     @property
     def write_ids(self) -> set[bytes]:

@@ -23,7 +23,7 @@ from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, with_field
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
-from dynamo_py.storage.replica.expiry import with_new_expiry
+from dynamo_py.storage.replica.expiry import MERGED_ORIGINS_MAX, with_new_expiry
 from dynamo_py.storage.replica.writes import RecordMaker, Write
 
 EDITS = {
@@ -215,6 +215,32 @@ def test_an_unseen_extension_of_either_sibling_reaches_their_merge():
     values = key.after(EMPTY, "ttl"), key.after(EMPTY, "ttl")
     merged = key.after(merge_all(values), "keep")
     assert all(expiry_of(merged.merge(key.after(each, "never"))) == 0 for each in values)
+
+
+@pytest.mark.parametrize("merges", [2, 5, MERGED_ORIGINS_MAX - 1])
+def test_an_unseen_extension_reaches_a_series_of_merges(merges):
+    key = Key("")
+    merged = first = key.after(EMPTY, "ttl")
+    for _ in range(merges):
+        merged = key.after(merged.merge(key.after(EMPTY, "ttl")), "keep")
+    assert expiry_of(merged.merge(key.after(first, "never"))) == 0
+
+
+def test_an_unseen_expire_of_all_values_reaches_a_merge_in_two_steps():
+    key = Key("")
+    first, second, third = (key.after(EMPTY, "permanent") for _ in range(3))
+    merged = key.after(key.after(first.merge(second), "keep").merge(third), "keep")
+    assert expiry_of(merged.merge(key.after(first.merge(second), "expire"))) == 0
+    stale = key.after(merge_all((first, second, third)), "expire")
+    assert expiry_of(merged.merge(stale)) == key.model_ms
+
+
+def test_a_value_remembers_a_bounded_number_of_origins():
+    key = Key("")
+    merged = key.after(EMPTY, "ttl")
+    for _ in range(3 * MERGED_ORIGINS_MAX):
+        merged = key.after(merged.merge(key.after(EMPTY, "ttl")), "keep")
+    assert len(merged.siblings[0].expiry_origin.merged_ids) == MERGED_ORIGINS_MAX
 
 
 def test_a_merge_is_not_changed_by_an_expire_that_it_has_seen():

@@ -15,6 +15,7 @@ from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.hlc import TIMESTAMP_MAX, milliseconds
 from dynamo_py.causality.siblings import (
+    IF_NOT_EXPIRED,
     NO_STAMP,
     ORIGIN_FIELD,
     ExpiryOrigin,
@@ -35,6 +36,8 @@ FAR_FUTURE = 2**63
 """A timestamp that is thousands of years away. Beyond it, stamps may only rise in small steps."""
 STEP_MAX = 2**16
 """Maximum increase of a stamp beyond `FAR_FUTURE`."""
+MERGED_ORIGINS_MAX = 16
+"""Number of origins beyond which a merged value forgets those of its earlier merges."""
 
 
 def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) -> Record:
@@ -126,6 +129,13 @@ def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> Sibling
     return latest
 
 
+def is_outdated(held: Record, seen: Context, expiry_seen: int | None) -> bool:
+    """Return whether ``held`` lacks a write or an `expire` that an edit's client has read."""
+    expire_seen = 0 if expiry_seen == IF_NOT_EXPIRED else expiry_seen
+    lacks_expire = bool(expire_seen and expire_seen > held.expiry_timestamp())
+    return lacks_expire or not held.vector.descends(seen.vector)
+
+
 def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:
     """Return the sibling ``new``, which is written to ``held``, with the expiry stamp it needs.
 
@@ -199,14 +209,17 @@ def _after_merge(
     new: Sibling, values: list[Sibling], stamp: ExpiryStamp, origin: ExpiryOrigin
 ) -> tuple[ExpiryStamp, ExpiryOrigin]:
     """Return the ``stamp`` and ``origin`` of the update ``new``, which merges plain ``values``."""
-    merged_ids = sorted({each.expiry_origin.write_id for each in values})
-    if len(merged_ids) == 1:
+    origins = [each.expiry_origin for each in values]
+    if len({each.write_id for each in origins}) == 1:
         return stamp, origin
+    # A value that is itself a merge passes its own origins on. The newest come last.
+    merged_ids = [*dict.fromkeys(i for each in origins for i in each.merged_ids or [each.write_id])]
+    count = max(MERGED_ORIGINS_MAX, len(values))
     stamps = {each.expiry_stamp for each in values}
     if len(stamps) > 1:
         # Override an `expire` of only some values, instead of passing it on to the others' edits.
         stamp = ExpiryStamp(later(0, max(stamps).timestamp), is_change=False)
-    return stamp, origin._replace(write_id=new.write_id, merged_ids=tuple(merged_ids))
+    return stamp, origin._replace(write_id=new.write_id, merged_ids=tuple(merged_ids[-count:]))
 
 
 def _overtaken_at(held: Record, expires_ms: int, now_ms: int) -> int:
