@@ -72,6 +72,9 @@ from dynamo_py.wire.keys import split_routing_key
 
 DEFERRED_S_MAX = 10.0
 """Maximum time to wait for the logs of a partition before copying the partition instead."""
+LOGS_INSUFFICIENT = (
+    "the change logs do not reach back to the previous backup, or most replicas are new or down"
+)
 
 
 async def take_increment(
@@ -133,10 +136,7 @@ async def _attempt_increment(
                 positions[bucket] = with_backlog(positions[bucket], changes.backlogs[bucket])
             manifest = await copier.manifest(CHAIN_FORMAT, description.began, positions)
             if changes.copied and not reason:
-                too_short = (
-                    "the change logs do not reach back to the previous backup, or have moved"
-                )
-                reason = DAMAGED.problem if manifest.damage else too_short
+                reason = DAMAGED.problem if manifest.damage else LOGS_INSUFFICIENT
             manifest.lag = lag
             manifest.increment = Increment(
                 chain.last.digest, requests.partitions, changes.copied, reason
@@ -241,7 +241,7 @@ class _ChangeReader:
     async def read(self, save: SavePage) -> None:
         """Pass the changed keys to ``save``, and then the partitions that have to be copied.
 
-        A partition is copied whole if its change logs do not reach back to the previous backup.
+        A partition is copied whole if its change logs may lack a change since the previous backup.
         """
         prefixes = self._run.scope.prefix_by_bucket
         partitions = set(range(self._run.requests.partitions))

@@ -85,6 +85,32 @@ def test_the_write_arrives_after_copies_of_the_skipped_log_have_replaced_the_oth
 
 
 @pytest.mark.slow
+@simulated(5, partitions=16, **NO_REPAIR)
+async def test_a_partition_with_two_new_primaries_does_not_make_the_others_repeat_their_keys(
+    sim, bucket
+):
+    values = await fill(bucket, 60)
+    sim.pause(1)
+    await trio.sleep(20)
+    _, cursor = await read_all(bucket)
+    sim.resume(1)
+    await sim.wait_converged()
+    before = sim.nodes[1].view
+    await grow(sim, 2)
+    after = sim.nodes[1].view
+
+    def new_primaries(key):
+        partition = after.partition_of(b"b\0" + key.encode())
+        return len({*after.route(partition).primaries} - {*before.route(partition).primaries})
+
+    repeated = dict((await read_all(bucket, cursor))[0])
+    assert {key for key in values if new_primaries(key) > 1} <= repeated.keys()
+    # A node that loses and regains a partition counts as new too, so some of these keys repeat.
+    with_one = {key for key in values if new_primaries(key) == 1}
+    assert len(with_one & repeated.keys()) < len(with_one) / 2
+
+
+@pytest.mark.slow
 @simulated(**NO_REPAIR)
 async def test_one_new_primary_repeats_no_key(sim, bucket):
     await fill(bucket, 20)

@@ -25,8 +25,8 @@ STAMP_AHEAD = (
     " check its ttl, and call expire again if it is wrong"
 )
 RACED_TERMS = (
-    "siblings that merge by field have different X-Riak-Index headers, and the newest ones are"
-    " shown: write the key again if they do not fit the merged value"
+    "siblings that merge by field have different X-Riak-Index headers, so the merged value"
+    " may have an outdated one: check its headers, and write the key again if they are wrong"
 )
 _MESSAGES = {"expiry": RACED_EXPIRY, "clock": STAMP_AHEAD, "terms": RACED_TERMS}
 

@@ -282,8 +282,8 @@ class _PageReader:
         """The logs whose inherited downtime is the outage of a node that the reader has skipped."""
         self._in_gap: set[tuple[int, bytes]] = set()
         """The logs that were serving no readers when their partition was last read."""
-        self._oldest = 0
-        """The time after which to list the logs that have moved during the sweep's period."""
+        self._replayed: set[int] = set()
+        """The partitions whose new primaries have to list their whole logs."""
         self._former_starts: dict[bytes, dict[int, int] | None] = {}
         """The start of each log by member and partition, or None if the member has not answered."""
 
@@ -292,7 +292,6 @@ class _PageReader:
         sweep = self._sweep = Sweep(await self._open(shared_end))
         first = max(self._partitions.start, sweep.position.offset.partition)
         self._partitions = range(first, self._partitions.stop)
-        self._oldest = sweep.oldest
         self._judge(await self._list(ignores_inherited=False))
         # A sweep may end only at a time that some node has promised. Otherwise, all clocks could
         # restart before that time, as they do after a rollback.
@@ -411,8 +410,8 @@ class _PageReader:
                 del lists[node]
         self._rounds.silent |= self._restarted
         # A write that the reader's scan has missed may now be listed only before that scan.
-        if self._oldest and self._with_few_old_logs(lists, self._sweep.unscanned_logs_max):
-            self._oldest = 0
+        if found := self._with_few_old_logs(lists, self._sweep.unscanned_logs_max) - self._replayed:
+            self._replayed |= found
             return await self._list(ignores_inherited=ignores_inherited)
         return lists
 
@@ -470,7 +469,7 @@ class _PageReader:
             self._asked.prefix,
             [(at, placement.digest(at), sweep.since(at, node)) for at in named],
             unscanned=[at for at in named if at in sweep.unscanned],
-            oldest=self._oldest,
+            oldest=sweep.oldest,
             until=sweep.position.until,
             # Only a new sweep has just read its end from a node's clock. Any other end comes from
             # the client, and must not advance a clock.
@@ -482,6 +481,7 @@ class _PageReader:
             ignores_inherited=ignores_inherited,
             last_read=sweep.reads_to_check(node, named),
             arc=arc,
+            replayed=sorted(self._replayed),
         )
 
     def _judge(self, lists: dict[bytes, ChangedKeys]) -> None:

@@ -206,7 +206,7 @@ class LogRequests:
         listing = Listing(log.entries, self._replica, asked, snapshots)
         unfit, late, trimmed = [], [], []
         gaps: list[tuple[int, int, int]] = []
-        last_read = dict(asked.last_read)
+        last_read, replayed = dict(asked.last_read), set(asked.replayed)
         # If this node has answered the reader during a downtime, its data has been rolled back.
         lost_promise = asked.promised if log.was_down_at(asked.promised) else 0
         was_down = log.was_down_at(asked.until)
@@ -232,8 +232,8 @@ class LogRequests:
                 unfit.append(partition)
             if coverage is not None:
                 # A log that has moved here may have entries from a node that the reader skipped.
-                wanted = min(since, asked.oldest) if coverage.taken_over > since else since
-                listing.add(partition, wanted)
+                oldest = 0 if partition in replayed else min(since, asked.oldest)
+                listing.add(partition, oldest if coverage.taken_over > since else since)
                 gaps += ((partition, start, end) for start, end in coverage.gaps if end > since)
         late += listing.damaged
         skip_in_future(self._copies, asked, listing.empty)

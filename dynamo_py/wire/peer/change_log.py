@@ -116,7 +116,7 @@ class ListedArc(NamedTuple):
     ``since``."""
 
 
-@node_request(156, changes_state=False, since=3, fields_before=(12, 12, 12, 12))
+@node_request(156, changes_state=False, since=3, fields_before=(12, 12, 12, 12, 13, 13))
 class ListChanges(Request[ChangedKeys], frozen=True):
     """List the keys that the receiving node has stored during a period, by partition and key.
 
@@ -140,7 +140,7 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     """The earliest time in the reader's position. If the node has taken a log over from another
     node since the reader's last sweep, it lists that log from this time instead of the time in
     ``partitions``. The earlier owner may not have answered some sweeps, so the reader may still
-    lack older entries of that log. It is 0 if the reader needs the whole log."""
+    lack older entries of that log."""
     until: Stamp
     """The end of the period, inclusive."""
     advances: bool
@@ -168,6 +168,9 @@ class ListChanges(Request[ChangedKeys], frozen=True):
     arc: ListedArc | None = None
     """A compact way to request a whole range of partitions, or None. If it is set, it determines
     the partitions to list, and ``partitions`` names at most the first few of them."""
+    replayed: list[Counter] = []
+    """The partitions whose log the node lists from its start, if it has taken that log over since
+    the reader's last sweep. The log may stem from a node that the reader's first scan skipped."""
 
 
 @message(159, since=3)
