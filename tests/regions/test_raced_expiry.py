@@ -6,14 +6,10 @@ import itertools
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from dynamo_py import NEVER
-from dynamo_py.causality import decode_record, encode_context
 from dynamo_py.client.problems import undone_deletes
 from dynamo_py.testing import Simulation
-from dynamo_py.wire.client.values import Put, Quorum
-from dynamo_py.wire.peer.replicas import ReplicaPut
 from tests.helpers.simulated_regions import caught_up, in_regions
 
 in_two_regions = in_regions({"eu": 1, "us": 1}, replicas=1)
@@ -83,41 +79,6 @@ def test_an_update_beside_an_expired_sibling_does_not_undo_never():
             assert await us.bucket("b").ttl("k") is None
 
     Simulation(regions={"eu": 1, "us": 1}, replicas=1, partitions=4).run(main)
-
-
-@pytest.mark.parametrize("missed", ["the put", "an expire"])
-@pytest.mark.parametrize("w", [0, 1])
-def test_an_update_on_an_outdated_node_does_not_undo_never(missed, w):
-    async def main(sim):
-        async with sim.client("x", region="eu") as eu, sim.client("y", region="us") as us:
-            await eu.bucket("b").put("k", b"old", ttl=1000)
-            await caught_up(sim)
-            older = (await us.low_level.get(b"b\0k")).record
-            await eu.bucket("b").expire("k", 2000)
-            await caught_up(sim)
-            sim.cut("us")
-            await eu.bucket("b").expire("k", NEVER)
-            read = await us.low_level.get(b"b\0k")
-            record = decode_record(read.record)
-            nodes = [node for k, node in sim.nodes.items() if sim.host(k).region == "us"]
-            partition = nodes[0].view.partition_of(b"b\0k")
-            first = nodes[0].view.route(partition).primaries[0]
-            (node,) = (each for each in nodes if each.view.me == first)
-            assert node.replica.drop(partition, node.replica.scan(partition, b"", 10)) == 1
-            if missed == "an expire":
-                node.replica.merge([ReplicaPut(partition, b"b\0k", 0, older)], lambda error: None)
-            update = Put(
-                b"b\0k", b"new", encode_context(record.context()), bytes(16), 0, Quorum(w), 0
-            )
-            kept = {"expires_ms": record.siblings[0].expires_ms, "if_unchanged": True}
-            update = replace(update, expiry_seen=record.expiry_timestamp(), **kept)
-            await us.low_level.requests.ask(update, timeout_s=5)
-            sim.heal()
-            await caught_up(sim)
-            assert (await us.bucket("b").get("k")).values == (b"new",)
-            assert await us.bucket("b").ttl("k") is None
-
-    Simulation(regions={"eu": 3, "us": 3}, partitions=4).run(main)
 
 
 async def warns(bucket, key, caplog):

@@ -10,7 +10,6 @@ wait for something first:
 
 - a put that is forwarded to another node;
 - a put that requires an absent key, or changes an expiry time;
-- an update of a value that this node lacks;
 - a retried put. Its coordinator first asks a quorum whether it knows an earlier attempt, because
   the write must not get a second dot in that case.
 
@@ -209,7 +208,7 @@ class Coordinator:
         was not started, or if its outcome is a `Retry`.
         """
         view = self._view()
-        plan = self.planner.plan(view, requests, self._earlier.is_behind)
+        plan = self.planner.plan(view, requests)
         # These gets bypass consensus, so their records may still have the internal entries of
         # transactions, which clients must not see.
         if plan.has_raw_strong_gets:
@@ -457,10 +456,6 @@ class Coordinator:
             put = repeated(put, 0, self.monotonic() - began_s)
             if self._view().placement.digest(partition) != view.placement.digest(partition):
                 raise PlacementChanged  # This node may have handed its replica over meanwhile.
-        elif not (unanswered or view.is_single_node) and self._earlier.is_behind(partition, put):
-            quorum_record = await self._earlier.find_updated(view, partition, put, deadline)
-            if self._view().placement.digest(partition) != view.placement.digest(partition):
-                raise PlacementChanged(outcome="not_applied")
         wait_s = deadline - self.monotonic()
         if wait_s <= 0:
             text = "the time was up before the write began here"

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from msgspec.structs import replace
-
 from dynamo_py.causality import EMPTY, Record, decode_context, decode_outline
 from dynamo_py.cluster.view import ClusterView
-from dynamo_py.errors import Damaged, DynamoError, QuorumNotMet
+from dynamo_py.errors import Damaged, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.requests.coordinator.batch import only_outcome
 from dynamo_py.requests.coordinator.get import GetCoordinator, GetRequest
 from dynamo_py.requests.coordinator.replicas.quorum import retry_read_quorum
 from dynamo_py.runtime.environment import Clock
-from dynamo_py.storage.replica.expiry import is_outdated
 from dynamo_py.storage.replica.replica import Replica
-from dynamo_py.wire.client.values import MAJORITY, Fetched, Put, Quorum
+from dynamo_py.wire.client.values import Fetched, Put
 
 READ_SHARE = 0.5
 """Fraction of a retried put's remaining time that the search for its earlier attempts may take."""
@@ -33,13 +28,6 @@ class EarlierWrites:
     def knows(self, partition: int, put: Put) -> bool:
         """Return whether this node's record or hint for the key contains an attempt of ``put``."""
         return held_record(self._replica, partition, put.key).has_write(put.write_id)
-
-    def is_behind(self, partition: int, put: Put) -> bool:
-        """Return whether ``put`` is an update, and this node lacks the value that it has read."""
-        if put.expiry_seen is None or put.data_type or put.value is None:
-            return False
-        held = held_record(self._replica, partition, put.key)
-        return is_outdated(held, decode_context(put.context), put.expiry_seen)
 
     async def _read(
         self, view: ClusterView, partition: int, put: Put, deadline: float
@@ -70,19 +58,6 @@ class EarlierWrites:
             return await self._read(view, partition, put, deadline)
         except QuorumNotMet as error:
             raise retry_not_repeated(error) from error
-
-    async def find_updated(
-        self, view: ClusterView, partition: int, put: Put, deadline: float
-    ) -> bytes | None:
-        """Read the value that an update replaces, so that the update inherits its expiry stamp.
-
-        Returns None if no quorum answers promptly, because the key must remain writable.
-        """
-        soon = self._clock.monotonic() + self._gets.config.replica_budget_s / READ_SHARE
-        by_majority = replace(put, quorum=Quorum(MAJORITY))  # With w=1, it would ask no other node.
-        with suppress(DynamoError):
-            return await self._read(view, partition, by_majority, min(deadline, soon))
-        return None
 
     async def find_values(
         self, view: ClusterView, partition: int, put: Put, deadline: float

@@ -41,8 +41,6 @@ from dynamo_py.wire.reasons.overruled import overruled_by_property
 
 GetOrPut: TypeAlias = Get | Put
 """Defined here because `isinstance(x, Get | Put)` would build the union again for each request."""
-IsBehind: TypeAlias = Callable[[int, Put], bool]
-"""Returns whether this node lacks the value that an update has read, given its partition."""
 
 
 class BatchPlan(msgspec.Struct, gc=False):
@@ -79,16 +77,14 @@ class BatchPlanner:
         self._wall_ms = wall_ms
         self._latest_ms = latest_ms
 
-    def plan(
-        self, view: ClusterView, requests: Sequence[GetOrPut], is_behind: IsBehind
-    ) -> BatchPlan:
+    def plan(self, view: ClusterView, requests: Sequence[GetOrPut]) -> BatchPlan:
         """Return a plan that lists each of ``requests`` exactly once."""
         keys = [request.key for request in requests]
         buckets, invalid = group_by_bucket(keys)
         plan = BatchPlan(errors=dict(invalid))
         partitions = view.partitions_of_keys(keys)
         for numbers in buckets.values():
-            self._plan_bucket(plan, view, requests, partitions, numbers, is_behind)
+            self._plan_bucket(plan, view, requests, partitions, numbers)
         return plan
 
     def _plan_bucket(
@@ -98,7 +94,6 @@ class BatchPlanner:
         requests: Sequence[GetOrPut],
         partitions: Sequence[int],
         numbers: Sequence[int],
-        is_behind: IsBehind,
     ) -> None:
         """Add the requests with these ``numbers``, which all belong to one bucket."""
         first_key = requests[numbers[0]].key
@@ -125,7 +120,7 @@ class BatchPlanner:
                         plan.gets.append(get)
                     else:
                         plan.gets_at.append((get, view.member_named(request.only).node))
-                elif _has_to_wait(view, partition, request, is_behind):
+                elif _has_to_wait(view, partition, request):
                     plan.unbatched.append(number)
                 else:
                     check_put(request, view)
@@ -252,7 +247,7 @@ def may_coordinate(view: ClusterView, partition: int, put: Put) -> bool:
     return view.me in view.route(partition).primaries
 
 
-def _has_to_wait(view: ClusterView, partition: int, put: Put, is_behind: IsBehind) -> bool:
+def _has_to_wait(view: ClusterView, partition: int, put: Put) -> bool:
     """Return whether ``put`` needs a task, for a read of its own or to be forwarded."""
     if put.attempt or put.if_absent:
         return True
@@ -262,9 +257,7 @@ def _has_to_wait(view: ClusterView, partition: int, put: Put, is_behind: IsBehin
         put.data_type in (END, EXPIRE) or has_missed_arbiter(view, partition, put)
     ):
         return True
-    if not may_coordinate(view, partition, put):
-        return True
-    return put.expiry_seen is not None and is_behind(partition, put)
+    return not may_coordinate(view, partition, put)
 
 
 def _is_plain_and_unread(put: Put) -> bool:

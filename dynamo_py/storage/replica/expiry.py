@@ -15,7 +15,6 @@ from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.hlc import TIMESTAMP_MAX, milliseconds
 from dynamo_py.causality.siblings import (
-    IF_NOT_EXPIRED,
     NO_STAMP,
     ORIGIN_FIELD,
     ExpiryOrigin,
@@ -127,13 +126,6 @@ def expiry_changed_since(held: Record, seen: Context, timestamp: int) -> Sibling
     if latest is None or latest.expiry_stamp.timestamp <= timestamp:
         return None
     return latest
-
-
-def is_outdated(held: Record, seen: Context, expiry_seen: int | None) -> bool:
-    """Return whether ``held`` lacks a write or an `expire` that an edit's client has read."""
-    expire_seen = 0 if expiry_seen == IF_NOT_EXPIRED else expiry_seen
-    lacks_expire = bool(expire_seen and expire_seen > held.expiry_timestamp())
-    return lacks_expire or not held.vector.descends(seen.vector)
 
 
 def with_inherited_stamp(new: Sibling, held: Record, now_ms: int) -> Sibling:

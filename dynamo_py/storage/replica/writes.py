@@ -79,7 +79,6 @@ from dynamo_py.storage.replica.data_types import (
 from dynamo_py.storage.replica.expiry import (
     check_expiry_change,
     expiry_changed_since,
-    is_outdated,
     with_inherited_stamp,
     with_new_expiry,
     with_origin,
@@ -453,7 +452,11 @@ class RecordMaker:
         """Return ``new`` with the origin of its expiry time, if ``write`` is an edit."""
         if not (self.stores_marks and write.may_derive_expiry):
             return new
-        if is_outdated(held, seen, write.expiry_seen):
+        # A replica that lacks a write or an `expire` which the client has read is outdated.
+        expire_seen = 0 if write.expiry_seen == IF_NOT_EXPIRED else write.expiry_seen
+        if not held.vector.descends(seen.vector) or (
+            expire_seen and expire_seen > held.expiry_timestamp()
+        ):
             return new
         self._before_fields()
         return with_origin(new, held, self._wall_ms(), has_default_ttl=write.has_default_ttl)
