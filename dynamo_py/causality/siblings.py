@@ -126,7 +126,7 @@ class ExpiryOrigin(NamedTuple):
     """The expiry time that this edit has set."""
     merged_ids: tuple[bytes, ...] = ()
     """If the write ``write_id`` has merged values of several origins, their ``write_id``. An
-    origin that is itself a merge contributes its ``merged_ids`` instead."""
+    origin that is itself a merge contributes its ``merged_ids`` instead, if there is room."""
 
     @property
     def write_ids(self) -> set[bytes]:

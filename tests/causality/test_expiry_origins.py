@@ -240,7 +240,20 @@ def test_a_value_remembers_a_bounded_number_of_origins():
     merged = key.after(EMPTY, "ttl")
     for _ in range(3 * MERGED_ORIGINS_MAX):
         merged = key.after(merged.merge(key.after(EMPTY, "ttl")), "keep")
-    assert len(merged.siblings[0].expiry_origin.merged_ids) == MERGED_ORIGINS_MAX
+        assert len(merged.siblings[0].expiry_origin.merged_ids) <= MERGED_ORIGINS_MAX
+
+
+@pytest.mark.parametrize("merges", range(MERGED_ORIGINS_MAX - 2, MERGED_ORIGINS_MAX + 2))
+def test_earlier_merges_do_not_displace_the_values_of_the_latest_merge(merges):
+    key = Key("")
+    other = key.after(EMPTY, "permanent")
+    merged = key.after(EMPTY, "permanent")
+    for _ in range(merges):
+        merged = key.after(merged.merge(key.after(EMPTY, "permanent")), "keep")
+    both = key.after(merged.merge(other), "keep")
+    assert expiry_of(both.merge(key.after(merged, "expire"))) == 0
+    stale = key.after(merged.merge(other), "expire")
+    assert expiry_of(both.merge(stale)) == key.model_ms
 
 
 def test_a_merge_is_not_changed_by_an_expire_that_it_has_seen():

@@ -36,7 +36,7 @@ FAR_FUTURE = 2**63
 STEP_MAX = 2**16
 """Maximum increase of a stamp beyond `FAR_FUTURE`."""
 MERGED_ORIGINS_MAX = 16
-"""Number of origins beyond which a merged value forgets those of its earlier merges."""
+"""Number of origins beyond which a merged value lists only the values of its latest merge."""
 
 
 def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) -> Record:
@@ -202,16 +202,18 @@ def _after_merge(
 ) -> tuple[ExpiryStamp, ExpiryOrigin]:
     """Return the ``stamp`` and ``origin`` of the update ``new``, which merges plain ``values``."""
     origins = [each.expiry_origin for each in values]
-    if len({each.write_id for each in origins}) == 1:
+    own_ids = {each.write_id for each in origins}
+    if len(own_ids) == 1:
         return stamp, origin
-    # A value that is itself a merge passes its own origins on. The newest come last.
-    merged_ids = [*dict.fromkeys(i for each in origins for i in each.merged_ids or [each.write_id])]
-    count = max(MERGED_ORIGINS_MAX, len(values))
+    # A value that is itself a merge passes its origins on. A list that omitted some of them would
+    # let an `expire` of the rest shorten the whole value, so a long list is replaced as a whole.
+    all_ids = {first for each in origins for first in each.merged_ids or [each.write_id]}
+    merged_ids = sorted(all_ids if len(all_ids) <= MERGED_ORIGINS_MAX else own_ids)
     stamps = {each.expiry_stamp for each in values}
     if len(stamps) > 1:
         # Override an `expire` of only some values, instead of passing it on to the others' edits.
         stamp = ExpiryStamp(later(0, max(stamps).timestamp), is_change=False)
-    return stamp, origin._replace(write_id=new.write_id, merged_ids=tuple(merged_ids[-count:]))
+    return stamp, origin._replace(write_id=new.write_id, merged_ids=tuple(merged_ids))
 
 
 def _overtaken_at(held: Record, expires_ms: int, now_ms: int) -> int:
