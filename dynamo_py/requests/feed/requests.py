@@ -231,9 +231,8 @@ class LogRequests:
                 # The next cursor would claim a read at that time, which looks like lost data.
                 unfit.append(partition)
             if coverage is not None:
-                # A log that has moved here may have entries from a node that the reader skipped.
-                oldest = 0 if partition in replayed else min(since, asked.oldest)
-                listing.add(partition, oldest if coverage.taken_over > since else since)
+                wanted = _listed_from(coverage, since, 0 if partition in replayed else asked.oldest)
+                listing.add(partition, wanted)
                 gaps += ((partition, start, end) for start, end in coverage.gaps if end > since)
         late += listing.damaged
         skip_in_future(self._copies, asked, listing.empty)
@@ -429,6 +428,12 @@ class LogRequests:
         assert self._in_sync_replicas.voting() <= self._log.coverage.keys(), "a replica has no log"
         for partition in self._in_sync_replicas.voting():
             assert left_at(self._log.coverage[partition].gaps) == OPEN, "a log in use is idle"
+
+
+def _listed_from(coverage: Coverage, since: int, oldest: int) -> int:
+    """Return the time after which to list a log. See `ListChanges.oldest`."""
+    # A log that has moved here may have entries from a node that the reader skipped.
+    return min(since, oldest) if coverage.taken_over > since else since
 
 
 def _may_hide_intent(snapshot: PartitionSnapshot | None) -> bool:
