@@ -268,7 +268,9 @@ def test_a_write_that_only_a_skipped_node_had_is_saved_after_the_others_depart(
         if change == "N falls and rises":
             await admin.set_replicas(3)
             await sim.wait_converged()
-        assert put.partition in (await trial.add_and_compare()).increment.copied[""]
+        increment = (await trial.add_and_compare()).increment
+        assert put.partition in increment.copied[""]
+        assert ("fewer replicas" in increment.copy_reason) == (change in ("N is lowered", "leaves"))
         assert not (await trial.add_and_compare()).increment.copied
 
     simulate(story, seed=seed)

@@ -441,9 +441,11 @@ async def test_a_cursor_survives_an_outage_a_lost_disk_and_joins(sim, bucket, sk
     await restart(sim, skipped)
     await rolling_restart(sim, wiped, wipe=True)
     await grow(sim, 2)
+    values = await fill(bucket, KEYS, 1)
+    seen, cursor = await read_all(bucket, cursor)
     # The reader has started during the outage, so it can also get keys from before its cursor.
-    _, cursor = await read_all(bucket, cursor)
-    await write_and_read(bucket, cursor, 1)
+    assert {key: value for key, value in seen if value != 0 or key in values} == values
+    await write_and_read(bucket, cursor, 2)
 
 
 @simulated(partitions=16, seed=1)

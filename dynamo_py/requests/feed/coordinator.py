@@ -409,7 +409,7 @@ class _PageReader:
                 self._restarted.add(node)
                 del lists[node]
         self._rounds.silent |= self._restarted
-        # A write that the reader's scan has missed may now be listed only before that scan.
+        # If the reader's scan has missed a write, only an entry from before the scan may be left.
         if found := self._with_few_old_logs(lists, self._sweep.unscanned_logs_max) - self._replayed:
             self._replayed |= found
             return await self._list(ignores_inherited=ignores_inherited)

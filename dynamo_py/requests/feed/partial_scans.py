@@ -5,7 +5,7 @@ log entries. It finds the write in another primary's log, after a repair. So for
 the cursor needs more complete logs than the scan can have skipped.
 
 A new primary may have copied a skipped log, and replaced a primary that had logged the repair. If
-too few old primaries are left, the reader therefore lists the new primaries' logs from their start.
+too few old primaries are left, the new primaries therefore list their logs from the start.
 
 Older releases would reject another field in a `Backlog`. The mark therefore travels as the promise
 of a node that does not exist, which they drop.

@@ -84,7 +84,7 @@ class _Majorities:
     def reached(self) -> int:
         """Return a bitmap of the partitions with a majority that could acknowledge a write."""
         reached = self._votes[-1]
-        # To keep this cheap, the machines of one partition stand for those of all partitions.
+        # Checking every partition would be slow, so assume that all are placed like the first.
         if self._machines and self._view.route(lowest_of(reached, 0)).machines.has_sister_primaries:
             return reached & in_at_least(2, self._by_machine.values())
         return reached
