@@ -96,7 +96,7 @@ def _topic(module: ModuleType) -> str:
         if not isinstance(node, ast.ClassDef):
             continue
         kind = getattr(module, node.name)
-        if kind in NO_MESSAGES:
+        if kind in NO_MESSAGES or node.name.startswith("_"):
             continue
         # A request has a reply type, or is a message that nodes send to each other.
         is_request = kind in DECLARED and (DECLARED[kind].answer or DECLARED[kind].nodes_ask)
@@ -161,7 +161,11 @@ def _rows(kind: type, node: ast.ClassDef, since: int) -> Iterator[str]:
         level = sum(index >= count for count in FIELDS_BEFORE.get(kind, ()))
         meaning = texts.get(field.name, "")
         is_inherited = field.name not in kind.__annotations__
-        if is_inherited:
+        if is_inherited and (base := kind.__bases__[0]).__name__.startswith("_"):
+            (base_node,) = ast.parse(getsource(base)).body
+            assert isinstance(base_node, ast.ClassDef)
+            meaning = _field_docstrings(base_node)[field.name]
+        elif is_inherited:
             meaning = f"As in `{kind.__bases__[0].__name__}`"
         if level > since:
             meaning += f" (level {level})"

@@ -41,6 +41,7 @@ from dynamo_py.causality.data_types import (
     encode_change,
     encode_state,
 )
+from dynamo_py.causality.inherited_expiry import encoded_inheritance
 from dynamo_py.client.data_types import addition
 from dynamo_py.client.problems.degraded import log_degraded
 from dynamo_py.client.problems.races import log_race
@@ -303,7 +304,9 @@ class CacheEntries:
                 value = self._value_in(held, winner)
                 if not is_number(value):
                     total: int = value + amount
-                    put = partial(self._put, key, held, total, left_s, **kept)
+                    inherited = encoded_inheritance(held.record.values(held.now_ms), expires_ms)
+                    options = {**kept, "inherited_expiry": inherited}
+                    put = partial(self._put, key, held, total, left_s, **options)
                     with _not_repeated(key):
                         self._at_arbiter("increment", key, put)
                     return total

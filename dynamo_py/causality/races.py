@@ -150,10 +150,9 @@ def _has_missed_expiry(
     if missed.expires_ms == write.expires_ms:
         return False
     has_one_expired = missed.is_value_at(now_ms) != write.is_value_at(now_ms)
-    origin = write.expiry_origin
-    if origin.write_id != write.write_id or origin.merged_ids:  # It is an edit.
+    if write.is_edit:
         # Edits that restart the bucket's TTL always differ a little.
-        return has_one_expired or origin.ttl_set_at != write.timestamp
+        return has_one_expired or write.expiry_origin.ttl_set_at != write.timestamp
     # An update with its own TTL would have kept the contents of another update alive.
     are_updates = missed.write_id.endswith(CHANGE) and write.write_id.endswith(CHANGE)
     return has_one_expired and are_updates and not is_last_write_wins

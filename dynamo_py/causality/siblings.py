@@ -89,6 +89,8 @@ RESETS_FIELD = ":resets"
 """Name of the sibling field that stores the resets of `dynamo_py.causality.resets`."""
 ORIGIN_FIELD = ":origin"
 """Name of the sibling field that stores the `ExpiryOrigin`."""
+ORIGINS_MAX = 16
+"""Maximum number of writes that an `ExpiryOrigin` lists: the oldest, and the newest ones."""
 NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD, ORIGIN_FIELD)
 """The fields that nodes maintain, and that are not part of a value."""
 DORMANT = b"\0"
@@ -118,20 +120,24 @@ NO_STAMP = ExpiryStamp(0, is_change=False)
 class ExpiryOrigin(NamedTuple):
     """Describes how an edit has derived its expiry time, for an `expire` that it has not seen."""
 
-    write_id: bytes
-    """The last write that has set the expiry time regardless of the old one. Empty for a CRDT."""
+    attempts: Annotated[tuple[Attempt, ...], msgspec.Meta(max_length=ORIGINS_MAX)]
+    """The writes that have set the expiry time regardless of the old one, oldest first. There are
+    several after a merge of siblings, and none for a CRDT."""
     ttl_set_at: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The timestamp of the last edit that has set a TTL because of the old expiry time, or 0."""
     expires_ms: Annotated[int, msgspec.Meta(ge=0)] = NEVER_EXPIRES
     """The expiry time that this edit has set."""
-    merged_ids: tuple[bytes, ...] = ()
-    """If the write ``write_id`` has merged values of several origins, their ``write_id``. An
-    origin that is itself a merge contributes its ``merged_ids`` instead, if there is room."""
 
-    @property
-    def write_ids(self) -> set[bytes]:
-        """The origins whose `expire` concerns this edit."""
-        return {self.write_id, *self.merged_ids}
+    def includes(self, attempt: bytes) -> bool:
+        """Return whether the write of ``attempt`` is listed, or lies among the omitted writes.
+
+        A full list omits the writes between its first two entries. An `expire` that counts as
+        concerning another write of that period is later than that write, so it would also have
+        changed it on a single replica.
+        """
+        listed = self.attempts
+        is_omitted = len(listed) == ORIGINS_MAX and listed[0] < attempt < listed[1]
+        return is_omitted or has_attempt_of(listed, attempt[TIMESTAMP_BYTES:])
 
     def encode(self) -> bytes:
         """Return the content of `ORIGIN_FIELD`."""
@@ -202,7 +208,12 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     @property
     def expiry_origin(self) -> ExpiryOrigin:
         """The origin of ``expires_ms``. A write that is not an edit is its own origin."""
-        return ExpiryOrigin(self.write_id)
+        return ExpiryOrigin((self.attempt,))
+
+    @property
+    def is_edit(self) -> bool:
+        """Whether this plain value has derived its expiry time from the values that it replaces."""
+        return self.expiry_origin.attempts != (self.attempt,)
 
     def expiry_after(self, stamp: ExpiryStamp, expires_ms: int) -> int:
         """Return the expiry time if an `expire` to ``expires_ms`` takes effect as of ``stamp``.
@@ -252,7 +263,7 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
         if content := dict(self.fields).get(ORIGIN_FIELD):
             with suppress(*UNREADABLE):  # An older node stores any field that a client sends.
                 return _origins.decode(content)
-        return ExpiryOrigin(self.write_id)
+        return ExpiryOrigin((self.attempt,))
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -405,16 +416,9 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         if self.vector.number != other.vector.number:
             return self if self.vector.number > other.vector.number else other
         merged = self._merge_writes(other)
-        # Find the siblings whose expiry time an `expire` has changed, even superseded ones.
-        changes = [
-            each
-            for each in (*self.siblings, *other.siblings)
-            if type(each) is SiblingWithFields and each.expiry_stamp.is_change
-        ]
-        if not changes:
+        siblings = with_expiry_changes(merged.siblings, (*self.siblings, *other.siblings))
+        if siblings is merged.siblings:
             return merged
-        kept = merged.siblings
-        siblings = tuple(_with_latest_expiry(each, changes, kept) for each in kept)
         return Record(merged.vector, siblings, merged.retired, merged.superseded)
 
     def _merge_writes(self, other: Record) -> Record:
@@ -663,6 +667,14 @@ def _with_shared_expiry(by_age: list[Sibling]) -> list[Sibling]:
     return shared
 
 
+def with_expiry_changes(
+    kept: tuple[Sibling, ...], versions: Iterable[Sibling]
+) -> tuple[Sibling, ...]:
+    """Return ``kept`` after each `expire` that has changed ``versions``, even superseded ones."""
+    changes = [s for s in versions if type(s) is SiblingWithFields and s.expiry_stamp.is_change]
+    return tuple(_with_latest_expiry(each, changes, kept) for each in kept) if changes else kept
+
+
 def _with_latest_expiry(
     sibling: Sibling, changes: Sequence[Sibling], kept: Sequence[Sibling]
 ) -> Sibling:
@@ -699,15 +711,16 @@ def _are_versions(sibling: Sibling, change: Sibling) -> bool:
         # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
         # would never accept another expiry time for such a write, so replicas would not converge.
         return sibling.expiry_stamp > NO_STAMP
-    return not change.expiry_origin.write_ids.isdisjoint(sibling.expiry_origin.write_ids)
+    mine, theirs = sibling.expiry_origin, change.expiry_origin
+    is_shared = any(map(mine.includes, theirs.attempts)) or any(map(theirs.includes, mine.attempts))
+    return is_shared and sibling.is_edit
 
 
 def _has_reached_all_origins(edit: Sibling, stamp: ExpiryStamp, changes: Iterable[Sibling]) -> bool:
     """Return whether the `expire` with ``stamp`` has changed all values that ``edit`` merges."""
-    origin = edit.expiry_origin
     origins = [each.expiry_origin for each in changes if each.expiry_stamp == stamp]
-    reached = set().union(*(each.write_ids for each in origins))
-    return origin.write_id in reached or reached.issuperset(origin.merged_ids)
+    merged = edit.expiry_origin.attempts
+    return len(merged) < 2 or all(any(at.includes(each) for at in origins) for each in merged)
 
 
 def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:

@@ -58,6 +58,7 @@ class LowLevelClient:
         replaces_all: bool = False,
         expires_ms: int | None = None,
         expiry_seen: int | None = None,
+        inherited_expiry: bytes = b"",
     ) -> messages.Stored:
         """Write to a routing key. `dynamo_py.wire.client.values.Put` describes the arguments."""
         if len(value) > VALUE_BYTES_MAX:
@@ -79,6 +80,7 @@ class LowLevelClient:
             replaces_all=replaces_all,
             expires_ms=expires_ms,
             expiry_seen=expiry_seen,
+            inherited_expiry=inherited_expiry,
         )
         return await requests.writes.put(requests.ask, message, self._default.call_s)
 

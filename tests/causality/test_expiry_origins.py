@@ -6,6 +6,7 @@ import itertools
 import random
 
 import pytest
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from dynamo_py.causality import (
@@ -20,10 +21,11 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.codec import without_marks
 from dynamo_py.causality.data_types import Operation, encode_change
-from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, with_field
+from dynamo_py.causality.inherited_expiry import encoded_inheritance
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, ORIGINS_MAX, with_field
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
-from dynamo_py.storage.replica.expiry import MERGED_ORIGINS_MAX, with_new_expiry
+from dynamo_py.storage.replica.expiry import with_new_expiry
 from dynamo_py.storage.replica.writes import RecordMaker, Write
 
 EDITS = {
@@ -51,7 +53,8 @@ class Key:
         self.model_ms = 0
         """The expiry time if all calls so far had gone to one replica."""
 
-    def after(self, held, call):
+    def after(self, held, call, *, coordinator=None):
+        """Apply a call that has read ``held``. The ``coordinator`` may have another record."""
         self.now_ms += 10
         new_ms = self.now_ms + 100 * self.random.randrange(1000, 100_000)
         if call in ("never", "permanent"):
@@ -77,6 +80,9 @@ class Key:
             write = replace(write, expires_ms=latest_expiry_of(held), expiry_seen=seen)
         elif call == "ttl":
             write = replace(write, expires_ms=new_ms)
+        if coordinator is not None:
+            inherited = encoded_inheritance(held.values(0), latest_expiry_of(held))
+            write, held = replace(write, inherited_expiry=inherited), coordinator
         stored = encode_record(held) if held.siblings else None
         return decode_record(self.maker.after(0, b"k", stored, write, None).encoded)
 
@@ -188,6 +194,81 @@ def test_a_coordinator_that_lacks_the_last_expire_passes_on_no_origin():
     assert expiry_of(updated.merge(stale)) == 0
 
 
+@pytest.mark.parametrize("edit", EDITS[""])
+@pytest.mark.parametrize("start", ["ttl", "permanent"])
+@pytest.mark.parametrize("expire", EXPIRES)
+def test_an_update_gets_an_unseen_expire_whatever_its_coordinator_lacks(start, edit, expire):
+    for lacks in range(1, 6):
+        key = Key("")
+        states = [EMPTY]
+        for call in ("permanent", start, "keep", "expire" if start == "ttl" else "never", "keep"):
+            states.append(key.after(states[-1], call))
+        updated = key.after(states[-1], edit, coordinator=states[-1 - lacks])
+        assert all(updated.merge(old) == updated for old in states), lacks
+        assert expiry_of(updated.merge(key.after(states[2], expire))) == key.model_ms, lacks
+
+
+def test_an_outdated_coordinator_keeps_an_expire_that_only_it_has():
+    key = Key("")
+    start = key.after(EMPTY, "ttl")
+    read = key.after(start, "keep")
+    assert expiry_of(key.after(read, "keep", coordinator=key.after(start, "never"))) == 0
+
+
+@pytest.mark.parametrize(
+    "inherited",
+    [
+        b"\xc1",
+        msgpack.encode([[-1, True], [[]]]),
+        msgpack.encode([[2**64 - 1, True], [[]]]),
+        msgpack.encode([[1, True], [[bytes(24)] * (ORIGINS_MAX + 1)]]),
+    ],
+)
+def test_an_invalid_inheritance_is_ignored(inherited):
+    key = Key("")
+    context = key.after(EMPTY, "ttl").context()
+    write = Write(context, b"v", bytes(16), False, 0, expiry_seen=0, inherited_expiry=inherited)
+    (sibling,) = key.maker.after(0, b"k", None, write, None).record.siblings
+    assert not sibling.is_edit
+    assert not sibling.expiry_stamp.timestamp
+
+
+def merged_in_steps(key, held, puts):
+    """Merge ``puts`` into ``held`` with updates, in a random order and in random groups."""
+    puts = key.random.sample(puts, len(puts))
+    while puts:
+        count = key.random.randint(1, 4)
+        held, puts = key.after(merge_all((held, *puts[:count])), "keep"), puts[count:]
+    return held
+
+
+@pytest.mark.parametrize("count", [3, ORIGINS_MAX, ORIGINS_MAX + 1, 3 * ORIGINS_MAX])
+def test_an_unseen_expire_reaches_any_number_of_merges_in_any_order(count):
+    for seed in range(12):
+        key = Key("", seed)
+        puts = [key.after(EMPTY, "ttl") for _ in range(count)]
+        here = merged_in_steps(key, EMPTY, puts)
+        some = merged_in_steps(key, EMPTY, key.random.sample(puts, key.random.randint(1, count)))
+        assert expiry_of(here.merge(key.after(some, "never"))) == 0, seed
+        every = merged_in_steps(key, EMPTY, puts)
+        end_ms = key.now_ms + 1000
+        shortened = with_new_expiry(every, timestamp_at(key.now_ms + 1), end_ms, key.now_ms)
+        assert expiry_of(here.merge(shortened)) == end_ms, seed
+        # A put that follows the `expire` keeps the merged value alive.
+        later = merged_in_steps(key, here, [key.after(EMPTY, "permanent")])
+        assert later.siblings[0] in later.merge(shortened).siblings, seed
+
+
+def test_a_full_list_of_origins_includes_no_overwritten_value_and_no_unmerged_put():
+    key = Key("")
+    ancient = key.after(key.after(EMPTY, "ttl"), "never")
+    first = key.after(ancient, "ttl")
+    apart = key.after(EMPTY, "permanent")
+    merged = merged_in_steps(key, first, [key.after(EMPTY, "ttl") for _ in range(2 * ORIGINS_MAX)])
+    assert merged.merge(ancient) == merged
+    assert apart.siblings[0] in apart.merge(key.after(merged, "expire")).siblings
+
+
 def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():
     key = Key("")
     start = key.after(EMPTY, "permanent")
@@ -217,7 +298,7 @@ def test_an_unseen_extension_of_either_sibling_reaches_their_merge():
     assert all(expiry_of(merged.merge(key.after(each, "never"))) == 0 for each in values)
 
 
-@pytest.mark.parametrize("merges", [2, 5, MERGED_ORIGINS_MAX - 1])
+@pytest.mark.parametrize("merges", [2, 5, ORIGINS_MAX - 1, ORIGINS_MAX, 3 * ORIGINS_MAX])
 def test_an_unseen_extension_reaches_a_series_of_merges(merges):
     key = Key("")
     merged = first = key.after(EMPTY, "ttl")
@@ -238,12 +319,12 @@ def test_an_unseen_expire_of_all_values_reaches_a_merge_in_two_steps():
 def test_a_value_remembers_a_bounded_number_of_origins():
     key = Key("")
     merged = key.after(EMPTY, "ttl")
-    for _ in range(3 * MERGED_ORIGINS_MAX):
+    for _ in range(3 * ORIGINS_MAX):
         merged = key.after(merged.merge(key.after(EMPTY, "ttl")), "keep")
-        assert len(merged.siblings[0].expiry_origin.merged_ids) <= MERGED_ORIGINS_MAX
+        assert len(merged.siblings[0].expiry_origin.attempts) <= ORIGINS_MAX
 
 
-@pytest.mark.parametrize("merges", range(MERGED_ORIGINS_MAX - 2, MERGED_ORIGINS_MAX + 2))
+@pytest.mark.parametrize("merges", range(ORIGINS_MAX - 2, ORIGINS_MAX + 2))
 def test_earlier_merges_do_not_displace_the_values_of_the_latest_merge(merges):
     key = Key("")
     other = key.after(EMPTY, "permanent")
@@ -301,4 +382,4 @@ def test_an_origin_is_hidden_from_older_clients_and_ignored_if_unreadable():
     assert sibling.expiry_origin == start.siblings[0].expiry_origin
     assert not sibling.value_fields
     assert ORIGIN_FIELD.encode() not in without_marks(encode_record(updated))
-    assert with_field(sibling, ORIGIN_FIELD, b"\xc1").expiry_origin.write_id == sibling.write_id
+    assert with_field(sibling, ORIGIN_FIELD, b"\xc1").expiry_origin.attempts == (sibling.attempt,)

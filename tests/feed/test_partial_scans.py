@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
+from dynamo_py.client.changes.reader import MAY_LACK_WRITE
+from dynamo_py.client.problems import races
 from dynamo_py.requests.feed.partial_scans import REPAIR_TIME
 from dynamo_py.requests.feed.sharing import sharing_key
 from dynamo_py.requests.feed.sweep import Sweep, started
@@ -82,6 +84,21 @@ def test_the_write_arrives_after_copies_of_the_skipped_log_have_replaced_the_oth
         assert (await read_all(bucket, cursor))[0] == []
 
     story()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_reader_warns_if_the_skipped_write_may_have_left_the_log(is_replaced, caplog):
+    @simulated(seed=7, **NO_REPAIR)
+    async def story(sim, bucket):
+        cursor, others = await scan_without_first_primary(sim, bucket)
+        if is_replaced:
+            await replace_nodes(sim, others)
+        await read_all(bucket, cursor)
+
+    races._log_once.cache_clear()
+    story()
+    assert caplog.text.count(MAY_LACK_WRITE) == is_replaced
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ import trio
 from dynamo_py import NEVER
 from dynamo_py.client.problems import undone_deletes
 from dynamo_py.testing import Simulation
+from dynamo_py.wire.peer.replicas import ReplicaPut
 from tests.helpers.simulated_regions import caught_up, in_regions
 
 in_two_regions = in_regions({"eu": 1, "us": 1}, replicas=1)
@@ -79,6 +80,43 @@ def test_an_update_beside_an_expired_sibling_does_not_undo_never():
             assert await us.bucket("b").ttl("k") is None
 
     Simulation(regions={"eu": 1, "us": 1}, replicas=1, partitions=4).run(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("missed", ["the put", "an expire"])
+@pytest.mark.parametrize("properties", [{}, {"ttl": 500}, {"resolver": "fields"}])
+def test_an_update_on_an_outdated_node_does_not_undo_never(missed, properties):
+    async def main(sim):
+        await sim.store.admin.set_bucket("b", codec="json", **properties)
+        await sim.wait_converged()
+        async with sim.client("x", region="eu") as eu, sim.client("y", region="us") as us:
+            await eu.bucket("b").put("k", {"n": 1}, ttl=1000)
+            await caught_up(sim)
+            older = (await us.low_level.get(b"b\0k")).record
+            await eu.bucket("b").expire("k", 2000)
+            await caught_up(sim)
+            sim.cut("us")
+            nodes = [node for k, node in sim.nodes.items() if sim.host(k).region == "us"]
+            partition = nodes[0].view.partition_of(b"b\0k")
+            first = nodes[0].view.route(partition).primaries[0]
+            (replica,) = (each.replica for each in nodes if each.view.me == first)
+
+            def change(value):  # The read has succeeded, but the coordinator lacks its result.
+                assert replica.drop(partition, replica.scan(partition, b"", 10)) == 1
+                if missed == "an expire":
+                    replica.merge([ReplicaPut(partition, b"b\0k", 0, older)], lambda error: None)
+                runs.append(value)
+                return {"n": 2}
+
+            runs = []
+            await eu.bucket("b").expire("k", NEVER)
+            await us.bucket("b").update("k", lambda value: {"n": 2} if runs else change(value))
+            sim.heal()
+            await caught_up(sim)
+            assert (await us.bucket("b").get("k")).values == ({"n": 2},)
+            assert await us.bucket("b").ttl("k") is None
+
+    Simulation(regions={"eu": 3, "us": 3}, partitions=4).run(main)
 
 
 async def warns(bucket, key, caplog):

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from dynamo_py import DELETE
 from dynamo_py.backup.format import row_of
 from dynamo_py.causality import decode_record, encode_context
+from dynamo_py.causality.inherited_expiry import FAR_FUTURE
 from dynamo_py.causality.siblings import NEVER_EXPIRES
 from dynamo_py.client.bucket import Bucket, Store
 from dynamo_py.client.routing.attempts import as_attempt
@@ -19,7 +20,7 @@ from dynamo_py.client.updates.expiry import expiry_change
 from dynamo_py.embedded import EmbeddedRequests
 from dynamo_py.errors import ConditionFailed, InvalidRequest, ProtocolError, WrongState
 from dynamo_py.runtime.lifetimes import for_each
-from dynamo_py.storage.replica.expiry import FAR_FUTURE, with_new_expiry
+from dynamo_py.storage.replica.expiry import with_new_expiry
 from dynamo_py.testing import Simulation
 from dynamo_py.testing.final_state import hints_of
 from dynamo_py.wire.client.backups import saved_value

@@ -80,7 +80,7 @@ def value_of(kind: inspect.Type, random: Random) -> object:
                 for _ in range(random.randrange(4))
             }
         case inspect.StructType() | inspect.NamedTupleType():
-            return kind.cls(*(value_of(field.type, random) for field in kind.fields))
+            return kind.cls(**{field.name: value_of(field.type, random) for field in kind.fields})
     raise AssertionError(f"a type that no message has had yet: {kind}")
 
 
@@ -162,6 +162,7 @@ def test_fields_missing_at_the_end_have_their_defaults():
     body = msgspec.msgpack.encode([getattr(put, n) for n in put.__struct_fields__[:7]])
     assert decode_body(NUMBERS[Put], body) == msgspec.structs.replace(
         put,
+        inherited_expiry=b"",
         if_absent=False,
         ttl_ms=0,
         age_ms=0,

@@ -25,6 +25,7 @@ from dynamo_py.wire.levels import (
 )
 from dynamo_py.wire.messages import Done, Traced
 from dynamo_py.wire.peer.change_log import ListChanges, ListedArc
+from dynamo_py.wire.peer.transactions import CommitStep
 
 
 def test_each_level_has_its_release():
@@ -68,8 +69,18 @@ def test_a_message_skips_the_conversion_only_if_that_changes_nothing():
     assert skipped
 
 
-@pytest.mark.parametrize(("release", "is_copied"), [("0.4", True), ("0.5", False), ("0.6", False)])
-def test_a_large_value_is_not_copied_for_a_release_that_knows_all_fields(release, is_copied):
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_large_value_is_not_copied_for_any_release(release):
     put = Put(b"b\0k", bytes(LARGE_VALUE_BYTES), b"", bytes(16), 0, Quorum(), 0)
-    _, body = encode_request(put, RELEASES.index(release))
-    assert isinstance(body, Segments) is not is_copied
+    level = RELEASES.index(release)
+    _, body = encode_request(put, level)
+    assert isinstance(body, Segments)
+    assert body.joined() == msgspec.msgpack.encode(fields_at(put, level))
+
+
+@pytest.mark.parametrize("release", ["0.5", "0.6"])
+def test_a_new_field_of_put_does_not_move_the_fields_of_a_commit_step(release):
+    step = CommitStep(b"b\0k", b"v", b"", bytes(16), 0, Quorum(), 0, kind="drop", node=b"n")
+    number, body = encode_request(step, RELEASES.index(release))
+    assert msgspec.msgpack.decode(body)[18:] == ["drop", False, [], b"n"]
+    assert decode_body(number, body) == step

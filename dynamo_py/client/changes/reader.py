@@ -26,6 +26,7 @@ import msgspec
 from dynamo_py.causality import EMPTY, decode_record
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.changes.cursors import NOW, CursorCodec
+from dynamo_py.client.problems.races import log_race
 from dynamo_py.client.results import named_prefix
 from dynamo_py.client.routing.requests import TIMEOUT_S, Asker, ask_for
 from dynamo_py.client.timeouts import Patience
@@ -41,6 +42,7 @@ from dynamo_py.wire.client.changes import (
     ReadChanges,
 )
 from dynamo_py.wire.client.cluster import GetRing
+from dynamo_py.wire.keys import SEPARATOR
 from dynamo_py.wire.messages import Message, Request
 from dynamo_py.wire.reasons.compat import is_unknown_message
 
@@ -54,6 +56,11 @@ ALONE_S = 5.0
 one node, which may be the cause."""
 REQUEST_S = 15.0
 """Timeout of one request. A single attempt gets 40 % of it, which is more than a node waits."""
+MAY_LACK_WRITE = (
+    "this feed started while a node was unreachable, and other replicas have since been replaced,"
+    " so it may lack a write that is older than the change log: read the bucket again without a"
+    " cursor if you need all keys"
+)
 
 
 class FeedRequests(Asker, Protocol):
@@ -368,6 +375,9 @@ class FeedReader:
         """
         if page.problem:
             self._alone_until_s = self._requests.monotonic() + ALONE_S
+        if page.degraded:
+            bucket = self._prefix.partition(SEPARATOR)[0].decode(errors="replace")
+            log_race(MAY_LACK_WRITE, "changes", bucket, started_s)
         if not self._is_in_sweep:  # The first page of a sweep.
             self._swept_s = started_s
             # The sweep counts as idle until one of its pages has a change (an entry in `offsets`).

@@ -112,7 +112,7 @@ async def _change_ordinary(
     timestamp = 0
     conflicts = 0
     may_be_applied = False
-    while visible_values(record := _record_in(found), found.now_ms, is_last_write_wins):
+    while visible_values(record := record_in(found), found.now_ms, is_last_write_wins):
         seen = seen.merge(record.context())
         # The put's value is the timestamp of the change. It must be later than the previous
         # attempt, the values that were read, and any earlier change of the expiry time.
@@ -155,13 +155,14 @@ def ttl_of(found: Fetched) -> float | None:
 
 def has_expired_value(found: wire.Fetched) -> bool:
     """Return whether a get found an expired value, which another replica may have extended."""
-    return _record_in(found).has_expired_value(found.now_ms)
+    return record_in(found).has_expired_value(found.now_ms)
 
 
 def expiry_timestamp_in(found: wire.Fetched) -> int:
     """Return the timestamp of the last change of the expiry time that a get found, or 0."""
-    return _record_in(found).expiry_timestamp() if has_fields(found.record or b"") else 0
+    return record_in(found).expiry_timestamp() if has_fields(found.record or b"") else 0
 
 
-def _record_in(found: wire.Fetched) -> Record:
+def record_in(found: wire.Fetched) -> Record:
+    """Return the record that a get found, possibly without a large value."""
     return EMPTY if found.record is None else decode_outline(found.record)

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, Record, decode_outline, decode_record, has_fields
 from dynamo_py.causality.field_changes import Baseline, FieldChange, split_context
+from dynamo_py.causality.inherited_expiry import encoded_inheritance
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED, NEVER_EXPIRES, TIMES_FIELD, TYPE_FIELD
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.client import strong
@@ -56,6 +57,7 @@ from dynamo_py.client.updates.expiry import (
     expiry_timestamp_in,
     has_expired_value,
     lifetime_of,
+    record_in,
     ttl_of,
 )
 from dynamo_py.client.updates.update_queue import (
@@ -124,6 +126,7 @@ class SendWrite(Protocol):
         expiry_seen: int | None,
         change: FieldChange | None,
         metadata: dict[str, bytes],
+        inherited_expiry: bytes,
     ) -> Awaitable[Stored]:
         """With ``is_change``, raise `ConditionFailed` if the key was written since ``context``."""
         ...
@@ -387,6 +390,11 @@ class Update:
         is_confirmed = self._ticket.queue.conflicts and version == self._version_read
         self._version_read = version
         before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
+        # Only another replica of an ordinary bucket can coordinate the write without this value.
+        if found.exists and not (self._target.is_strong or self._requests.is_single_node):
+            values = record_in(read).values(read.now_ms)
+            inherited = encoded_inheritance(values, before.expires_ms or NEVER_EXPIRES)
+            before = replace(before, inherited_expiry=inherited)
         # The context has a baseline, which describes the fields that were read, only if the bucket
         # merges by field.
         if baseline is None:
@@ -513,6 +521,7 @@ class Update:
             expiry_seen=draft.expiry_seen,
             change=draft.change,
             metadata=draft.metadata,
+            inherited_expiry=draft.inherited_expiry,
         )
 
     async def _merge_siblings(self, done: Stored) -> Stored:

@@ -86,6 +86,8 @@ class Draft(msgspec.Struct, frozen=True, gc=False):
     """The fields that the round has changed, if the bucket merges by field."""
     metadata: dict[str, bytes] = {}
     """The named fields to keep, such as the content type and the index terms of an HTTP client."""
+    inherited_expiry: bytes = b""
+    """See `Put.inherited_expiry`."""
 
 
 class Ticket:

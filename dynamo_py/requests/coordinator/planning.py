@@ -216,6 +216,7 @@ class BatchPlanner:
             (is_overwrite or put.data_type != "") and view.has_one_replica(partition),
             has_default_ttl=has_default_ttl,
             replaces_states=put.replaces_all,
+            inherited_expiry=put.inherited_expiry,
         )
         return PutRequest(number, partition, put.key, write, put.quorum, ttl_ms)
 

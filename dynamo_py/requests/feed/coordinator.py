@@ -916,6 +916,7 @@ class _PageReader:
             self._no_majority().message if is_unavailable else "",
             sorted(at for at in self._expired if at in visited),
             is_cut=bool(cut),
+            degraded=any(at in visited for at in self._replayed),  # Logs lose their oldest entries.
         )
 
     def _record_backlog(self, visited: range) -> None:

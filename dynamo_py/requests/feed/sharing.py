@@ -416,6 +416,8 @@ class SharedSweeps:
             # An error, or a partition that has to wait, may concern only some of the prefixes.
             if isinstance(page, DynamoError) or page.problem or page.next.backlog.partitions:
                 break
+            if page.degraded:
+                break
             if first is None:
                 first = page
             position = page.next
@@ -455,10 +457,11 @@ class SharedSweeps:
     def _deliver(self, readers: list[_Reader], page: ChangePage | DynamoError) -> None:
         """Answer the readers. After a whole sweep without changes, they may wait again instead."""
         if (
-            # Answer now if there is an error or a change, if the sweep has more pages, if a
-            # partition was deferred, or if this page has only finished a sweep.
+            # Answer now if there is an error, a change or a warning, if the sweep has more pages,
+            # if a partition was deferred, or if this page has only finished a sweep.
             isinstance(page, DynamoError)
             or page.offsets
+            or page.degraded
             or page.next.until
             or page.next.backlog.partitions
             or readers[0].position.until

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from dynamo_py.causality import Context, Record, Sibling, encode_record, later
 from dynamo_py.causality.data_types import data_type_of
 from dynamo_py.causality.hlc import TIMESTAMP_MAX, milliseconds
+from dynamo_py.causality.inherited_expiry import FAR_FUTURE, InheritedExpiry, inherited_from
 from dynamo_py.causality.siblings import (
     NO_STAMP,
     ORIGIN_FIELD,
-    ExpiryOrigin,
     ExpiryStamp,
     with_dormant_stamp,
     with_expiry,
@@ -31,12 +31,8 @@ FIRST_STAMP = ExpiryStamp(1, is_change=False)
 """The stamp of a new CRDT that never expires. It is earlier than every change."""
 EXTENSION_STAMP = ExpiryStamp(0, is_change=True)
 """The stamp of `with_overlap_at`. It spreads in a merge, but is earlier than every `expire`."""
-FAR_FUTURE = 2**63
-"""A timestamp that is thousands of years away. Beyond it, stamps may only rise in small steps."""
 STEP_MAX = 2**16
 """Maximum increase of a stamp beyond `FAR_FUTURE`."""
-MERGED_ORIGINS_MAX = 16
-"""Number of origins beyond which a merged value lists only the values of its latest merge."""
 
 
 def with_new_expiry(held: Record, timestamp: int, expires_ms: int, now_ms: int) -> Record:
@@ -180,40 +176,24 @@ def with_origin(new: Sibling, held: Record, now_ms: int, *, has_default_ttl: boo
     is_first_ttl = data_type == "counter" and not any(each.expires_ms for each in values)
     if not (kept or (values and new.expires_ms and (is_first_ttl or has_default_ttl))):
         return new
-    source = max(kept or values, key=_stamp_to_inherit if data_type else _by_stamp)
-    stamp = _stamp_to_inherit(source) if data_type else source.expiry_stamp
-    origin = source.expiry_origin
-    if not data_type and len(values) > 1:
-        stamp, origin = _after_merge(new, values, stamp, origin)
+    if not data_type:
+        return with_inherited(new, inherited_from(values, new.expires_ms), sets_ttl=not kept)
+    source = max(kept or values, key=_stamp_to_inherit)
+    stamp, origin = _stamp_to_inherit(source), source.expiry_origin._replace(attempts=())
+    # All versions of a CRDT belong together, so it needs an origin only for `ttl_set_at`.
+    if kept and origin.ttl_set_at <= stamp.timestamp:
+        return with_expiry(new, new.expires_ms, stamp)
+    return with_inherited(new, InheritedExpiry(stamp, origin), sets_ttl=not kept)
+
+
+def with_inherited(new: Sibling, inherited: InheritedExpiry, *, sets_ttl: bool) -> Sibling:
+    """Return the edit ``new`` with this stamp and origin. With ``sets_ttl``, its TTL is new."""
+    stamp, origin = inherited
     if stamp.timestamp:
         new = with_expiry(new, new.expires_ms, stamp)
-    if not kept:
+    if sets_ttl:
         origin = origin._replace(ttl_set_at=new.timestamp, expires_ms=new.expires_ms)
-    if data_type:
-        # All versions of a CRDT belong together, so it needs an origin only for `ttl_set_at`.
-        if kept and origin.ttl_set_at <= stamp.timestamp:
-            return new
-        origin = origin._replace(write_id=b"")
     return with_field(new, ORIGIN_FIELD, origin.encode())
-
-
-def _after_merge(
-    new: Sibling, values: list[Sibling], stamp: ExpiryStamp, origin: ExpiryOrigin
-) -> tuple[ExpiryStamp, ExpiryOrigin]:
-    """Return the ``stamp`` and ``origin`` of the update ``new``, which merges plain ``values``."""
-    origins = [each.expiry_origin for each in values]
-    own_ids = {each.write_id for each in origins}
-    if len(own_ids) == 1:
-        return stamp, origin
-    # A value that is itself a merge passes its origins on. A list that omitted some of them would
-    # let an `expire` of the rest shorten the whole value, so a long list is replaced as a whole.
-    all_ids = {first for each in origins for first in each.merged_ids or [each.write_id]}
-    merged_ids = sorted(all_ids if len(all_ids) <= MERGED_ORIGINS_MAX else own_ids)
-    stamps = {each.expiry_stamp for each in values}
-    if len(stamps) > 1:
-        # Override an `expire` of only some values, instead of passing it on to the others' edits.
-        stamp = ExpiryStamp(later(0, max(stamps).timestamp), is_change=False)
-    return stamp, origin._replace(write_id=new.write_id, merged_ids=tuple(merged_ids))
 
 
 def _overtaken_at(held: Record, expires_ms: int, now_ms: int) -> int:

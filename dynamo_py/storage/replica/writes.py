@@ -42,6 +42,7 @@ from dynamo_py.causality.attempts import attempt_of, timestamp_of, with_attempt
 from dynamo_py.causality.data_types import DATA_TYPES, END, EXPIRE, TYPE_FIELD
 from dynamo_py.causality.field_times import date_in, dated
 from dynamo_py.causality.hlc import milliseconds
+from dynamo_py.causality.inherited_expiry import decode_inherited
 from dynamo_py.causality.resets import Resets, encode_resets, merged_resets, resets_for_restore
 from dynamo_py.causality.siblings import (
     EXPIRY_FIELD,
@@ -50,6 +51,7 @@ from dynamo_py.causality.siblings import (
     RESETS_FIELD,
     TIMES_FIELD,
     stamp_in,
+    with_expiry_changes,
     with_field,
 )
 from dynamo_py.causality.write_ids import ORIGINAL_TIMESTAMP_END, original_timestamp_of
@@ -79,6 +81,7 @@ from dynamo_py.storage.replica.data_types import (
 from dynamo_py.storage.replica.expiry import (
     check_expiry_change,
     expiry_changed_since,
+    with_inherited,
     with_inherited_stamp,
     with_new_expiry,
     with_origin,
@@ -139,6 +142,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """Whether a CRDT state in ``value`` replaces concurrent states, instead of merging them in."""
     is_restore: bool = False
     """Whether the values come from a backup or an imported file."""
+    inherited_expiry: bytes = b""
+    """The encoded `InheritedExpiry` of the values that the client has read, if it has sent one."""
 
     @property
     def may_be_repeated(self) -> bool:
@@ -454,12 +459,18 @@ class RecordMaker:
             return new
         # A replica that lacks a write or an `expire` which the client has read is outdated.
         expire_seen = 0 if write.expiry_seen == IF_NOT_EXPIRED else write.expiry_seen
-        if not held.vector.descends(seen.vector) or (
-            expire_seen and expire_seen > held.expiry_timestamp()
+        if held.vector.descends(seen.vector) and (
+            not expire_seen or expire_seen <= held.expiry_timestamp()
         ):
+            self._before_fields()
+            return with_origin(new, held, self._wall_ms(), has_default_ttl=write.has_default_ttl)
+        inherited = decode_inherited(write.inherited_expiry)
+        if inherited is None or write.data_type or TYPE_FIELD in write.fields:
             return new
         self._before_fields()
-        return with_origin(new, held, self._wall_ms(), has_default_ttl=write.has_default_ttl)
+        new = with_inherited(new, inherited, sets_ttl=write.has_default_ttl)
+        # The replica's older version may have an `expire` that the client has missed.
+        return with_expiry_changes((new,), held.siblings)[0]
 
     def _overwritten(self, key: bytes, short: bytes, copy: bytes, write: Write) -> Written | None:
         """Apply a write that replaces the record's only value, or return None for any other write.

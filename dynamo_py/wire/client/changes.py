@@ -123,7 +123,7 @@ class FeedPosition(NamedTuple):
     """The id of the region whose logs the times refer to. Other regions reject the position."""
 
 
-@message(151, since=3)
+@message(151, since=3, fields_before=(8,) * 6)
 class ChangePage(Message, frozen=True):
     """The reply to `ReadChanges` and `FollowChanges`, with one page of changed keys.
 
@@ -152,6 +152,9 @@ class ChangePage(Message, frozen=True):
     is_cut: bool = False
     """Whether the page shows the requested ``cut``. If too few replicas still hold that cut, the
     page shows the current records instead."""
+    degraded: bool = False
+    """Whether the feed may lack a write from before its start. This happens if its first sweep has
+    skipped a node, and most other primaries of a partition have since been replaced."""
 
 
 @request(

@@ -97,16 +97,29 @@ class Stored(Message, frozen=True):
     the first primary has checked its condition."""
 
 
+class _PutTail(Request[Stored], frozen=True, kw_only=True):
+    """The newest fields of `Put`.
+
+    Keyword-only fields are encoded last, so the fields that `CommitStep` adds keep their places.
+    """
+
+    inherited_expiry: bytes = b""
+    """With ``expiry_seen``, the expiry stamp and the origin of the values that you have read. A
+    coordinator that lacks these values needs them to preserve a concurrent ``expire``. For one
+    value, send the MessagePack array ``[[timestamp, is_change], origin]``, where ``origin`` is the
+    decoded field ``:origin``, or ``[[attempt]]`` without that field. Invalid bytes are ignored."""
+
+
 @request(
     10,
     changes_state=True,
     needs=write_of("key"),
     about_keys=AboutKeys("key", writes=True, is_aged=True),
     nodes_ask=True,
-    fields_before=(10, 12, 14, 17),
+    fields_before=(10, 12, 14, 17, 18, 18),
     delivery=Delivery("key", "nearest"),
 )
-class Put(Request[Stored], frozen=True):
+class Put(_PutTail, frozen=True):
     """Write a value to a key, or delete the key.
 
     If the receiving node is not a primary of the key, it forwards the request to a primary. A

@@ -15,12 +15,11 @@ from dynamo_py.wire.messages import Message, NodeId, Request, message, node_requ
 StepKind = Literal["hold", "decide", "abort", "apply", "drop", "forget", "check"]
 
 
-@node_request(231, changes_state=True, since=4)
+@node_request(231, changes_state=True, since=4, fields_before=(22,) * 6)
 class CommitStep(Put, frozen=True):
     """One step of a transaction on one key. It is routed, batched and retried like a `Put`.
 
-    The message has all fields of `Put`, followed by four fields of its own. ``kind`` selects the
-    step:
+    The message has all fields of `Put`, and four fields of its own. ``kind`` selects the step:
 
     - ``hold`` checks that a key is unchanged, and locks it by storing an *intent* with the new
       value.

@@ -16,6 +16,7 @@ from itertools import count
 from dynamo_py.causality import encode_context
 from dynamo_py.causality.field_merge import mark_of, members_of, merged_by_field
 from dynamo_py.causality.field_times import encode_times, field_id, times_of
+from dynamo_py.causality.inherited_expiry import encoded_inheritance
 from dynamo_py.causality.siblings import TIMES_FIELD
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.client.updates import backoff
@@ -109,4 +110,5 @@ def _merge_of(key: KeyAccess, reply: wire.Fetched, codec: Codec) -> wire.Put | N
         if_unchanged=True,
         expires_ms=expires_ms,
         expiry_seen=record.expiry_timestamp(),
+        inherited_expiry=encoded_inheritance(values, expires_ms),
     )

@@ -16,6 +16,7 @@ import msgspec
 from dynamo_py.causality import EMPTY, Record, Sibling, decode_record, encode_context
 from dynamo_py.causality.data_types import DATA_TYPES, TypeState, data_type_of, encode_change
 from dynamo_py.causality.field_merge import merged_by_field
+from dynamo_py.causality.inherited_expiry import encoded_inheritance
 from dynamo_py.causality.visibility import live_values, visible_values
 from dynamo_py.client.properties import TTL_S_MAX
 from dynamo_py.client.results import dot_text
@@ -270,14 +271,16 @@ def _same_expiry(values: Sequence[Sibling], found: Fetched) -> dict[str, Any]:
 
     If `expire` changes that time after the read that returned ``found``, the new time applies.
     """
-    # An `expires_ms` of 0 means that the value never expires, even if its bucket has a TTL.
-    kept = {"expires_ms": 0, "expiry_seen": _record_in(found).expiry_timestamp()}
     times_ms = [each.expires_ms for each in values]
-    if 0 in times_ms:  # One of the values never expires.
-        return kept
-    # A coordinator of release 0.3 understands only `ttl_ms`.
-    ttl_ms = min(max(times_ms) - found.now_ms, TTL_S_MAX * 1000)
-    return kept | {"expires_ms": max(times_ms), "ttl_ms": ttl_ms}
+    # An `expires_ms` of 0 means that the value never expires, even if its bucket has a TTL.
+    expires_ms = min(times_ms) and max(times_ms)
+    return {
+        "expires_ms": expires_ms,
+        # A coordinator of release 0.3 understands only `ttl_ms`.
+        "ttl_ms": expires_ms and min(expires_ms - found.now_ms, TTL_S_MAX * 1000),
+        "expiry_seen": _record_in(found).expiry_timestamp(),
+        "inherited_expiry": encoded_inheritance(values, expires_ms),
+    }
 
 
 def _context_of(edit: ObjectEdit) -> bytes:
