@@ -29,7 +29,7 @@ from dynamo_py.client.values.differences import unordered
 from dynamo_py.client.values.exact_numbers import parse_exactly
 from dynamo_py.client.values.guesses import Candidate, guess_log, guessed_fields
 from dynamo_py.client.values.origins import Move
-from dynamo_py.client.values.replacements import ID, is_minor_change, replacements
+from dynamo_py.client.values.replacements import ID, replacements
 from dynamo_py.client.values.shapes import CLASSES_CACHED_MAX, TypeShape
 from dynamo_py.errors import InvalidRequest
 from dynamo_py.runtime.observability.log import get_logger
@@ -557,8 +557,9 @@ class _Matching:
         count = len(self.unknown)
         self._pair(old, known, new, has_moved=has_moved)
         has_same_id = known.get(ID) is not None and known[ID] == new.get(ID)
-        # If the stored object has moved away, its place is little evidence of a copy.
-        if is_replaced and not has_same_id and (successors or not is_minor_change(known, new)):
+        # An edited copy looks like a similar new object. Each read may generate another id.
+        is_edited = any(value != new.get(name) for name, value in known.items() if name != ID)
+        if is_replaced and not has_same_id and (successors or is_edited):
             inherited = self.unknown[count:]
             self._maybe_lost |= {e.name for e in inherited if id(e.owner) not in self._claimed}
 

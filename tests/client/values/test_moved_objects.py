@@ -215,6 +215,13 @@ def test_an_id_that_each_read_generates_does_not_make_another_object(caplog):
     assert not caplog.records
 
 
+@pytest.mark.parametrize("new", [Job("b"), Job("a", state=1)])
+def test_a_similar_new_object_that_inherits_unknown_fields_gets_a_warning(new, caplog):
+    stored = updated(Board[Job], board(current=job("a")), lambda read: replace(read, current=new))
+    assert stored["current"]["tag"] == "a"
+    assert "had to guess" in caplog.text
+
+
 def test_a_doubtful_copy_inside_a_moved_object_is_not_rejected(caplog):
     def move(boards):
         boards["new"] = boards.pop("old")
