@@ -24,6 +24,8 @@ from dynamo_py.runtime.setting_values import Bounds, Changeable, Setting, conver
 BACKGROUND_BUDGET_MS = 10.0
 KEY_BYTES_MAX = 64 * 1024
 VALUE_BYTES_MAX = 16 * 1024 * 1024
+FORGET_AFTER_S = 60.0
+"""The default of ``forget_after_s``, which clients assume."""
 LARGE_VALUE_BYTES = 256 * 1024
 """Size from which a value counts as large. Before a client sends a large value, it asks the node to
 reserve memory for it."""
@@ -247,7 +249,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Milliseconds that background work, such as transfers, repairs and backups, may add to the p99
     latency of client requests. Increase it to finish such work sooner on a busy node. With 0, the
     work runs at its minimum rate while the node has clients."""
-    forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_RUNTIME, "--forget-after"] = 60.0
+    forget_after_s: Annotated[float, Bounds(0, 31_536_000), AT_RUNTIME, "--forget-after"] = (
+        FORGET_AFTER_S
+    )
     """Minimum number of seconds to keep a tombstone, the record of a deleted key. It must be longer
     than the time for which any client retries one request."""
     change_log_s: Annotated[float, Bounds(1, 31_536_000), AT_RUNTIME, "--change-log-age"] = (

@@ -9,6 +9,8 @@ import trio
 
 from dynamo_py.backup.sending import hybrid_time, restore_keys
 from dynamo_py.causality import decode_record
+from dynamo_py.client.problems import races
+from dynamo_py.client.transport.retries import LATE_ATTEMPT
 from dynamo_py.errors import DeadlineExceeded, QuorumNotMet
 from dynamo_py.net.links.awaited_reply import AwaitedReply
 from dynamo_py.requests.coordinator.replicas.arcs import ArcReplies
@@ -246,4 +248,23 @@ def test_a_scan_whose_time_is_up_when_it_starts_ends_cleanly(monkeypatch):
         with suppress(DeadlineExceeded, QuorumNotMet):
             assert isinstance(await reply.wait(), ScanPage)
 
+    Simulation(seed=1, nodes=3, partitions=4).run(main)
+
+
+@pytest.mark.parametrize("timeout_s", [5, 300])
+def test_an_abandoned_attempt_revives_a_purged_key_only_after_a_warning(timeout_s, caplog):
+    async def main(sim):
+        await sim.wait_converged()
+        arbiter = (await sim.store.admin.explain("b", "k")).primaries[0]
+        async with sim.client("app") as store:
+            await idle(store, 1)
+            heal = sim.network.slow({("app", sim.host(int(arbiter[1:])).machine): 100})
+            await store.bucket("b").overwrite("k", b"code", timeout=timeout_s)
+            heal()
+            await sim.store.bucket("b").delete("k")
+            await trio.sleep(110)
+            is_revived = (await sim.store.bucket("b").get("k", r=3)).exists
+            assert is_revived == (LATE_ATTEMPT in caplog.text) == (timeout_s > 60)
+
+    races._log_once.cache_clear()
     Simulation(seed=1, nodes=3, partitions=4).run(main)

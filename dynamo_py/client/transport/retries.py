@@ -25,7 +25,7 @@ from dynamo_py.client.timeouts import ATTEMPT_S_MIN, ATTEMPT_SHARE, TIMEOUT_S, P
 from dynamo_py.client.transport.arbiter_dials import ArbiterDials
 from dynamo_py.client.transport.ordering import NodeOrder
 from dynamo_py.client.transport.session import ClientSession
-from dynamo_py.config import LARGE_VALUE_BYTES
+from dynamo_py.config import FORGET_AFTER_S, LARGE_VALUE_BYTES
 from dynamo_py.errors import (
     DeadlineExceeded,
     DynamoError,
@@ -72,6 +72,10 @@ PROBE = ReportProblems([])
 SHARED_LANE = (
     "a write is retried after a pause and a new connection, and may be applied twice if this"
     " process was restored from a memory image: in that case, open the store after the restore"
+)
+LATE_ATTEMPT = (
+    "an attempt of a write with a long timeout got no reply, and can bring the key back if it"
+    " arrives after the key was deleted and purged: keep timeouts below the nodes' forget_after_s"
 )
 
 
@@ -213,7 +217,7 @@ class Retrier:
                 raise self.concluded(failure, message, unknown_attempts) from failure.__cause__
             errors.append(failure)
             most_informative = more_informative(most_informative, failure)
-            unknown_attempts += self._note_outcome(address, message, failure, started)
+            unknown_attempts += self._note_outcome(address, message, failure, started, timeout_s)
             may_wait = address not in missed.awaited
             if is_early := may_wait and self._dials.was_too_early(address, message, failure):
                 await self._dials.wait(address, timeout_s, deadline)
@@ -252,7 +256,7 @@ class Retrier:
             log_repeated_change(type(message).__name__)
 
     def _note_outcome(
-        self, address: str, message: Message, failure: DynamoError, started: float
+        self, address: str, message: Message, failure: DynamoError, started: float, timeout_s: float
     ) -> bool:
         """Return whether a failed attempt may have been applied. Warn if nodes may forget it."""
         if failure.outcome != "unknown":
@@ -260,9 +264,13 @@ class Retrier:
         key = message.first_key if isinstance(message, OverwriteMany) else None
         if isinstance(message, Put) and not message.is_decided:
             key = message.key
-        if key and self._session.writes.lanes.may_be_shared(address, started):
-            bucket = key.partition(SEPARATOR)[0].decode(errors="replace")
+        if not key:
+            return True
+        bucket = key.partition(SEPARATOR)[0].decode(errors="replace")
+        if self._session.writes.lanes.may_be_shared(address, started):
             log_race(SHARED_LANE, "put", bucket, self._monotonic())
+        if timeout_s > FORGET_AFTER_S:  # Nodes drop an attempt only once its timeout has passed.
+            log_race(LATE_ATTEMPT, "put", bucket, self._monotonic())
         return True
 
     def _around_missing_links(
