@@ -14,8 +14,11 @@ import pytest
 
 from certificates import new_authority, write_node
 from dynamo_py import PermissionDenied, sync
+from dynamo_py.client.changes.reader import MAY_LACK_WRITE
+from dynamo_py.requests.feed import coordinator
 from dynamo_py.server.http import changes
 from dynamo_py.server.http.serving import event_streams, server
+from dynamo_py.wire.client.changes import ChangePage
 
 PLENTY_S = 20
 OPTIONS = {"partitions": 4, "listen": "127.0.0.1:0", "http_listen": "127.0.0.1:0"}
@@ -134,6 +137,21 @@ def test_an_event_source_gets_every_id_in_an_event_that_has_data(node, monkeypat
     with get(node, path, browser | {"Last-Event-ID": first["id"]}) as response:
         message = next(each for each in events(response) if "event" not in each)
     assert message["data"] == {"key": "missed", "exists": True}
+
+
+@pytest.mark.parametrize("is_browser", [False, True])
+def test_a_stream_warns_once_if_the_feed_may_lack_a_write(node, monkeypatch, is_browser):
+    monkeypatch.setattr(
+        coordinator, "ChangePage", lambda *args, **more: ChangePage(*args, degraded=True)
+    )
+    monkeypatch.setattr(changes, "LIMITS", changes.LIMITS._replace(page_keys=1))
+    node.store.bucket("b").overwrite_many({"a": b"1", "b": b"2", "c": b"3"})
+    headers = {"Accept": "text/event-stream"} if is_browser else {}
+    with get(node, "/buckets/b/changes?follow=false", headers) as response:
+        text = response.read().decode()
+    start = 'event: warning\ndata: {"message":"' if is_browser else ": warning: "
+    assert text.count(MAY_LACK_WRITE) == text.count(start + MAY_LACK_WRITE) == 1
+    assert text.count('data: {"key"') == 3
 
 
 def test_wrong_requests_get_a_status_instead_of_a_stream(node, dynamo_store):

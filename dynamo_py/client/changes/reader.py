@@ -186,6 +186,8 @@ class FeedReader:
         self._position = FeedPosition() if is_new else self._cursors.decode(cursor)
         self.cursor = NOW if self._skips_existing else self._cursors.encode(self._position)
         """The cursor that resumes after the last change that `take` has returned."""
+        self.is_degraded = False
+        """Whether any page has reported that the feed may lack a write. See `MAY_LACK_WRITE`."""
         self._buffer: deque[ChangedRecord] = deque()
         self._fingerprints = _Fingerprints(limits.remembered_keys)
         self._is_started = False
@@ -376,6 +378,7 @@ class FeedReader:
         if page.problem:
             self._alone_until_s = self._requests.monotonic() + ALONE_S
         if page.degraded:
+            self.is_degraded = True
             bucket = self._prefix.partition(SEPARATOR)[0].decode(errors="replace")
             log_race(MAY_LACK_WRITE, "changes", bucket, started_s)
         if not self._is_in_sweep:  # The first page of a sweep.

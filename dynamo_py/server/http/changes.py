@@ -22,6 +22,7 @@ import trio
 
 from dynamo_py.client.changes.cursors import CursorCodec
 from dynamo_py.client.changes.reader import (
+    MAY_LACK_WRITE,
     ChangedRecord,
     DecodedPage,
     FeedReader,
@@ -43,6 +44,7 @@ from dynamo_py.server.http.serving.event_streams import (
     event_data,
     event_response,
     is_event_source,
+    warning_event,
 )
 from dynamo_py.server.http.serving.node_api import NodeApi
 from dynamo_py.server.http.serving.parameters import TIMEOUT_S, is_true, timeout_s_of
@@ -203,6 +205,7 @@ class _Events:
         self._comment_at_s = -math.inf
         self._sent_cursor = ""
         self._is_ended = False
+        self._has_warned = False
 
     def __aiter__(self) -> _Events:
         return self
@@ -226,6 +229,9 @@ class _Events:
             with trio.CancelScope(deadline=self._comment_at_s + LATE_S):
                 await reader.fill(wait_s)
         events = self._take_change_events()
+        if reader.is_degraded and not self._has_warned:
+            self._has_warned = True
+            events.insert(0, warning_event(MAY_LACK_WRITE, is_dispatched=self._is_event_source))
         self._is_ended = reader.is_caught_up and not self._follow
         # The feed can advance without an event, and the client should resume from there.
         if reader.cursor != self._sent_cursor:

@@ -52,6 +52,13 @@ def cursor_event(cursor: str, *, is_dispatched: bool) -> bytes:
     return b"id: %b\n%b\n" % (cursor.encode(), event)
 
 
+def warning_event(message: str, *, is_dispatched: bool) -> bytes:
+    """Return a warning as an event, or as a comment for the clients that `cursor_event` names."""
+    if is_dispatched:
+        return b"event: warning\n" + event_data({"message": message})
+    return b": warning: %b\n" % message.encode()
+
+
 def error_event(error: DynamoError) -> bytes:
     """Return the event that ends a failed stream."""
     described = {"type": type(error).__name__, "message": error.message}
