@@ -65,5 +65,5 @@ def inherited_from(values: Sequence[Sibling], expires_ms: int) -> InheritedExpir
         # Override an `expire` of only some values, instead of passing it on to the others' edits.
         stamp = ExpiryStamp(later(0, max(stamps).timestamp), is_change=False)
     attempts = sorted(by_id.values())
-    del attempts[1 : 1 - ORIGINS_MAX]  # See `ExpiryOrigin.includes`.
+    del attempts[1 : 1 - ORIGINS_MAX]  # See `ExpiryOrigin.may_omit`.
     return InheritedExpiry(stamp, origin._replace(attempts=tuple(attempts)))

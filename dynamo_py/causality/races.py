@@ -14,13 +14,19 @@ from dynamo_py.causality.field_times import times_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.renewals import CLOCK_LAG_MS_MAX, ttl_set_at
 from dynamo_py.causality.resets import resets_of
-from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling
+from dynamo_py.causality.siblings import (
+    STAMP_AHEAD_MS_MAX,
+    TIMES_FIELD,
+    Record,
+    Sibling,
+    are_versions,
+)
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE, original_timestamp_of
 from dynamo_py.errors import ProtocolError
 
-STAMP_AHEAD_MS_MAX = 30_000
-"""Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
+CHECKED_SIBLINGS_MAX = 8
+"""Maximum number of siblings whose pairs a replica examines in each merge."""
 
 
 def has_restore_raced(record: Record) -> bool:
@@ -64,7 +70,7 @@ def has_expiry_raced(record: Record, now_ms: int, is_last_write_wins: bool = Fal
     if len(values) < 2:
         return False
     if any(TIMES_FIELD in each.value_fields for each in values):
-        return _has_expired_edit(values, now_ms)
+        return _has_expired_edit(values, now_ms) or _has_outlived_write(siblings, now_ms)
     # An update replaces all values that it has read, so it has missed every older sibling.
     first = len(values) - 1 if is_last_write_wins else 1
     return any(
@@ -72,6 +78,35 @@ def has_expiry_raced(record: Record, now_ms: int, is_last_write_wins: bool = Fal
         for place in range(first, len(values))
         if values[place].write_id.endswith(CHANGE) or type(values[place]) is not Sibling
         for missed in values[:place]
+    )
+
+
+def has_merge_raced(held: Record, incoming: Record, merged: Record, now_ms: int) -> bool:
+    """Return whether a replica's merge shows a race over the expiry time that readers may miss.
+
+    An `expire` leaves no trace in an edit that follows the end of the value. And a scan skips a key
+    that a race has ended early.
+    """
+    for one, other in ((held, incoming), (incoming, held)):
+        for ended in one.siblings:
+            is_change = type(ended) is not Sibling and ended.expiry_stamp.is_change
+            if is_change and any(_revives(edit, ended, merged) for edit in other.siblings):
+                return True
+    siblings = merged.siblings
+    if not 1 < len(siblings) <= CHECKED_SIBLINGS_MAX or merged == held:
+        return False
+    # Checking a CRDT would decode it, and the node that applies its next change does that anyway.
+    return not any(map(data_type_of, siblings)) and has_expiry_raced(merged, now_ms)
+
+
+def _revives(edit: Sibling, ended: Sibling, merged: Record) -> bool:
+    """Return whether ``edit`` keeps contents that an unseen `expire` of ``ended`` had ended."""
+    return (
+        0 < ended.expires_ms <= milliseconds(edit.timestamp)
+        and edit.is_value_at(milliseconds(edit.timestamp))
+        and edit.expiry_stamp < ended.expiry_stamp
+        and are_versions(edit, ended)
+        and merged.sibling_of(edit.write_id) is not None
     )
 
 
@@ -156,6 +191,19 @@ def _has_missed_expiry(
     # An update with its own TTL would have kept the contents of another update alive.
     are_updates = missed.write_id.endswith(CHANGE) and write.write_id.endswith(CHANGE)
     return has_one_expired and are_updates and not is_last_write_wins
+
+
+def _has_outlived_write(siblings: Sequence[Sibling], now_ms: int) -> bool:
+    """Return whether an edit's older expiry time keeps an object alive beyond a write's TTL."""
+    ended = [s for s in siblings if s.value is not None and not s.is_value_at(now_ms)]
+    edits = [s for s in siblings if ended and s.is_value_at(now_ms) and s.is_edit]
+    return any(
+        max(edit.expiry_origin.attempts, default=b"") < write.attempt
+        and ttl_set_at(edit) < write.timestamp
+        and not write.is_edit
+        for edit in edits
+        for write in ended
+    )
 
 
 def _has_expired_edit(values: Sequence[Sibling], now_ms: int) -> bool:

@@ -49,6 +49,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -72,7 +73,7 @@ from dynamo_py.causality.attempts import (
     write_ids_of,
     youngest,
 )
-from dynamo_py.causality.hlc import AHEAD_MS_MAX, TIMESTAMP_MAX, milliseconds
+from dynamo_py.causality.hlc import AHEAD_MS_MAX, TIMESTAMP_MAX, milliseconds, timestamp_at
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.errors import UNREADABLE
@@ -91,6 +92,8 @@ ORIGIN_FIELD = ":origin"
 """Name of the sibling field that stores the `ExpiryOrigin`."""
 ORIGINS_MAX = 16
 """Maximum number of writes that an `ExpiryOrigin` lists: the oldest, and the newest ones."""
+STAMP_AHEAD_MS_MAX = 30_000
+"""Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
 NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD, ORIGIN_FIELD)
 """The fields that nodes maintain, and that are not part of a value."""
 DORMANT = b"\0"
@@ -128,16 +131,18 @@ class ExpiryOrigin(NamedTuple):
     expires_ms: Annotated[int, msgspec.Meta(ge=0)] = NEVER_EXPIRES
     """The expiry time that this edit has set."""
 
-    def includes(self, attempt: bytes) -> bool:
-        """Return whether the write of ``attempt`` is listed, or lies among the omitted writes.
-
-        A full list omits the writes between its first two entries. An `expire` that counts as
-        concerning another write of that period is later than that write, so it would also have
-        changed it on a single replica.
-        """
+    def may_omit(self, attempt: bytes) -> bool:
+        """Return whether the list is full, and ``attempt`` is from the period that it omits."""
         listed = self.attempts
-        is_omitted = len(listed) == ORIGINS_MAX and listed[0] < attempt < listed[1]
-        return is_omitted or has_attempt_of(listed, attempt[TIMESTAMP_BYTES:])
+        return len(listed) == ORIGINS_MAX and listed[0] < attempt < listed[1]
+
+    def overlaps(self, other: ExpiryOrigin) -> bool:
+        """Return whether the two lists share a write, or may do so through an omitted one."""
+        return (
+            not write_ids_of(self.attempts).isdisjoint(write_ids_of(other.attempts))
+            or any(map(self.may_omit, other.attempts))
+            or any(map(other.may_omit, self.attempts))
+        )
 
     def encode(self) -> bytes:
         """Return the content of `ORIGIN_FIELD`."""
@@ -683,16 +688,18 @@ def _with_latest_expiry(
     ``kept`` holds all siblings that remain after the merge.
     """
     latest = sibling.expiry_stamp, sibling.expires_ms
+    # One `expire` may have changed many siblings.
+    has_reached_all = cache(lambda stamp: _has_reached_all_origins(sibling, stamp, changes))
     for change in changes:
         stamp = change.expiry_stamp
         if change.write_id == sibling.write_id:
             latest = max(latest, (stamp, change.expires_ms))
-        elif sibling.expiry_stamp < stamp and _are_versions(sibling, change):
+        elif sibling.expiry_stamp < stamp and are_versions(sibling, change):
             expires_ms = sibling.expiry_after(stamp, change.expires_ms)
             # If that time had passed when this version was written, its edit would be lost.
             is_in_time = not NEVER_EXPIRES < expires_ms <= milliseconds(sibling.timestamp)
             is_shorter = NEVER_EXPIRES < expires_ms < (sibling.expires_ms or math.inf)
-            if is_shorter and not _has_reached_all_origins(sibling, stamp, changes):
+            if is_shorter and not has_reached_all(stamp):
                 continue  # It would also end a merged value for which it was not meant.
             if is_in_time and not _had_expired_beside(sibling, change, kept):
                 latest = max(latest, (stamp, expires_ms))
@@ -702,7 +709,7 @@ def _with_latest_expiry(
     return with_expiry(sibling, expires_ms, stamp)
 
 
-def _are_versions(sibling: Sibling, change: Sibling) -> bool:
+def are_versions(sibling: Sibling, change: Sibling) -> bool:
     """Return whether the `expire` of ``change`` concerns the value that ``sibling`` has too."""
     data_type = sibling.value_fields.get(TYPE_FIELD)
     if not change.expiry_stamp.timestamp or change.value_fields.get(TYPE_FIELD) != data_type:
@@ -711,16 +718,24 @@ def _are_versions(sibling: Sibling, change: Sibling) -> bool:
         # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
         # would never accept another expiry time for such a write, so replicas would not converge.
         return sibling.expiry_stamp > NO_STAMP
-    mine, theirs = sibling.expiry_origin, change.expiry_origin
-    is_shared = any(map(mine.includes, theirs.attempts)) or any(map(theirs.includes, mine.attempts))
-    return is_shared and sibling.is_edit
+    return sibling.is_edit and sibling.expiry_origin.overlaps(change.expiry_origin)
 
 
 def _has_reached_all_origins(edit: Sibling, stamp: ExpiryStamp, changes: Iterable[Sibling]) -> bool:
-    """Return whether the `expire` with ``stamp`` has changed all values that ``edit`` merges."""
-    origins = [each.expiry_origin for each in changes if each.expiry_stamp == stamp]
-    merged = edit.expiry_origin.attempts
-    return len(merged) < 2 or all(any(at.includes(each) for at in origins) for each in merged)
+    """Return whether the `expire` with ``stamp`` applies to all values that ``edit`` merges.
+
+    A write that a full list may omit counts only if it has certainly preceded the `expire`.
+    """
+    if TYPE_FIELD in edit.value_fields:
+        return True
+    origins = {each.expiry_origin for each in changes if each.expiry_stamp == stamp}
+    reached = write_ids_of(each for origin in origins for each in origin.attempts)
+    certain = attempt_of(max(0, stamp.timestamp - timestamp_at(STAMP_AHEAD_MS_MAX)), b"")
+    return all(
+        each[TIMESTAMP_BYTES:] in reached
+        or (each < certain and any(origin.may_omit(each) for origin in origins))
+        for each in edit.expiry_origin.attempts
+    )
 
 
 def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:

@@ -269,6 +269,19 @@ def test_a_full_list_of_origins_includes_no_overwritten_value_and_no_unmerged_pu
     assert apart.siblings[0] in apart.merge(key.after(merged, "expire")).siblings
 
 
+@pytest.mark.parametrize(("pause_ms", "is_reached"), [(20_000, False), (40_000, True)])
+def test_an_omitted_period_shortens_only_the_values_that_any_clock_dates_earlier(
+    pause_ms, is_reached
+):
+    key = Key("")
+    first = key.after(EMPTY, "permanent")
+    apart = key.after(key.after(EMPTY, "permanent"), "keep")
+    key.now_ms += pause_ms
+    puts = [key.after(EMPTY, "permanent") for _ in range(ORIGINS_MAX)]
+    shortened = key.after(merged_in_steps(key, first, puts), "expire")
+    assert (apart.siblings[0] not in apart.merge(shortened).siblings) == is_reached
+
+
 def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():
     key = Key("")
     start = key.after(EMPTY, "permanent")

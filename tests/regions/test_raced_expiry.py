@@ -242,4 +242,71 @@ async def test_readers_and_nodes_warn_of_a_set_that_has_outlived_a_change(sim, e
         assert await near.set_of(key).value() == members
         assert (undone_deletes.RACED_EXPIRY in caplog.text) == (key == "busy")
         await near.set_of(key).add(3)
-        assert ("may lack a change or live too long" in caplog.text) == (key == "busy")
+        assert ("may lack a change, or expire too" in caplog.text) == (key == "busy")
+
+
+NODE_WARNING = "check its value and its ttl"
+
+
+@pytest.mark.parametrize("is_after_the_end", [False, True])
+@pytest.mark.parametrize("kind", ["value", "counter", "set"])
+@in_two_regions
+async def test_a_node_warns_if_an_edit_revives_what_an_expire_has_ended(
+    sim, eu, us, kind, is_after_the_end, caplog
+):
+    edit = {
+        "value": lambda bucket: bucket.update("k", lambda value: (value or b"") + b"x"),
+        "counter": lambda bucket: bucket.counter("k").add(1),
+        "set": lambda bucket: bucket.set_of("k").add(str(sim.now)),
+    }[kind]
+    await edit(eu.bucket("b"))
+    await caught_up(sim)
+    sim.cut("us")
+    await eu.bucket("b").expire("k", 3)
+    await trio.sleep(4 if is_after_the_end else 1)
+    await edit(us.bucket("b"))
+    sim.heal()
+    await caught_up(sim)
+    assert (NODE_WARNING in caplog.text) == is_after_the_end
+
+
+@in_two_regions
+async def test_a_node_warns_of_a_race_before_its_key_vanishes_from_scans(sim, eu, us, caplog):
+    await eu.admin.set_bucket("b", resolver="last_write_wins")
+    await eu.bucket("b").put("k", b"old", ttl=100)
+    await caught_up(sim)
+    sim.cut("us")
+    await eu.bucket("b").overwrite("k", b"permanent", ttl=NEVER)
+    await trio.sleep(1)
+    await us.bucket("b").update("k", lambda _: b"edited")
+    sim.heal()
+    await caught_up(sim)
+    assert NODE_WARNING in caplog.text
+
+
+@pytest.mark.parametrize("is_raced", [False, True])
+@in_two_regions
+async def test_readers_warn_if_an_edit_by_field_outlives_a_write(sim, eu, us, is_raced, caplog):
+    await eu.admin.set_bucket("b", codec="json", resolver="fields")
+    await caught_up(sim)
+    near, far = eu.bucket("b", codec="json"), us.bucket("b", codec="json")
+    await us.admin.set_bucket("b", codec="json", resolver="fields")  # Refreshes its properties.
+    await near.put("k", {"a": 1})
+    await caught_up(sim)
+    sim.cut("us")
+    await near.update("k", lambda value: value | {"b": 1}, ttl=100 if is_raced else None)
+    await far.update("k", lambda value: value | {"c": 1})
+    sim.heal()
+    await caught_up(sim)
+    await trio.sleep(110)
+    assert (await near.get("k")).one() == {"a": 1, "b": 1, "c": 1}
+    assert await warns(near, "k", caplog) == is_raced
+
+
+def test_readers_warn_once_about_each_of_a_limited_number_of_keys(caplog):
+    undone_deletes._logged.clear()
+    for number in range(4 * undone_deletes.KEYS_MAX):
+        undone_deletes.log_undone_delete(f"k{number // 2}", "expiry", 0)
+    assert len({each.getMessage() for each in caplog.records}) == undone_deletes.KEYS_MAX
+    undone_deletes.log_undone_delete("k0", "expiry", undone_deletes.INTERVAL_MS)
+    assert len(caplog.records) == undone_deletes.KEYS_MAX + 1

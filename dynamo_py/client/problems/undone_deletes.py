@@ -11,7 +11,9 @@ from dynamo_py.causality.write_ids import CHANGE
 from dynamo_py.runtime.observability.log import get_logger
 
 INTERVAL_MS = 60_000
-"""Length of the intervals in which a process logs one line for each kind of value."""
+"""Length of the intervals in which a process logs one line for each key and kind of value."""
+KEYS_MAX = 20
+"""Maximum number of keys that are logged in one interval for each kind of value."""
 UNDONE_DELETE = (
     "a value was changed while it was being deleted or restored, and may include deleted"
     " contents or lack restored ones: check it, or delete it and write or restore it again"
@@ -31,8 +33,8 @@ RACED_TERMS = (
 _MESSAGES = {"expiry": RACED_EXPIRY, "clock": STAMP_AHEAD, "terms": RACED_TERMS}
 
 log = get_logger("dynamo_py.client.problems.undone_deletes")
-_logged: dict[str, int] = {}
-"""The interval of the latest line for each kind of value."""
+_logged: dict[str, tuple[int, set[str | bytes]]] = {}
+"""For each kind of value, the interval of its latest line, and the keys logged in it."""
 
 
 def check_for_undone_delete(
@@ -44,9 +46,12 @@ def check_for_undone_delete(
 
 
 def log_undone_delete(key: str | bytes, kind: str, now_ms: int) -> None:
-    """Call `warn_of_undone_delete`, at most once in each interval for each ``kind``."""
-    if _logged.get(kind) != now_ms // INTERVAL_MS:
-        _logged[kind] = now_ms // INTERVAL_MS
+    """Call `warn_of_undone_delete`, at most once in each interval for each key and ``kind``."""
+    interval, keys = _logged.get(kind, (-1, set()))
+    if interval != now_ms // INTERVAL_MS:
+        _, keys = _logged[kind] = now_ms // INTERVAL_MS, set()
+    if len(keys) < KEYS_MAX and key not in keys:
+        keys.add(key)
         warn_of_undone_delete(key, kind)
 
 

@@ -163,14 +163,14 @@ class GrowthWarnings(_KeyWarnings):
 
 
 class ExpiryWarnings(_KeyWarnings):
-    """Logs the CRDTs whose changes have merged versions that disagree about the expiry time."""
+    """Logs the keys whose merged versions disagree about the expiry time."""
 
     def note(self, key: bytes) -> None:
-        """Log a rate-limited warning about ``key``, because its readers can no longer tell."""
+        """Log a rate-limited warning about ``key``, because its readers may not notice."""
         if self._count(key):
             log.warning(
-                "a counter, set or map had concurrent writes with different expiry times, so it"
-                " may lack a change or live too long: check its value and its ttl",
+                "a key had concurrent writes with different expiry times, so it may lack a change,"
+                " or expire too early or too late: check its value and its ttl",
                 key=shown_key(key),
             )
 

@@ -34,6 +34,7 @@ from dynamo_py.causality import (
     has_fields,
 )
 from dynamo_py.causality.intents import TAG, has_shared_holds, is_unfinished, stored_entries
+from dynamo_py.causality.races import has_merge_raced
 from dynamo_py.config import (
     HINT_BYTES_MAX,
 )
@@ -406,11 +407,20 @@ class Replica:
             if copy is None or copy == encoded or (base and digest == base):
                 record = decode_outline(encoded)
             else:
-                record, encoded = _merged(copy, encoded)
+                record, encoded = self._merged(key, copy, encoded)
             held[address] = encoded
             changes.append(RecordChange(partition, key, copy, encoded, record, digest))
         self._store_changes(changes, on_commit, durable=durable)
         return changes
+
+    def _merged(self, key: bytes, held: bytes, incoming: bytes) -> tuple[Record, bytes]:
+        """Return the merge of two encoded records, and its encoded form."""
+        old, record = decode_record(held), decode_record(incoming)
+        merged = old.merge(record)
+        has_marks = has_fields(held) or has_fields(incoming)  # Stamps and origins are fields.
+        if has_marks and has_merge_raced(old, record, merged, self._wall_ms()):
+            self.records.expiry_warnings.note(key)
+        return merged, incoming if merged == record else encode_record(merged)
 
     def merge_many(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> Sequence[RecordChange]:
         """Like `merge`, but store a page of repairs as a run if possible, which is not atomic."""
@@ -648,10 +658,3 @@ def all_replicas_damaged() -> Damaged:
         " context, or run `dyn-cli scrub` if that fails",
         outcome="not_applied",
     )
-
-
-def _merged(held: bytes, incoming: bytes) -> tuple[Record, bytes]:
-    """Return the merge of two encoded records, and its encoded form."""
-    record = decode_record(incoming)
-    merged = decode_record(held).merge(record)
-    return merged, incoming if merged == record else encode_record(merged)
