@@ -115,7 +115,7 @@ class _Order:
             is_sorted = len(old) > 1 and _format(read) == _format(self.document)
             # An ignored entry and an added default also look like a respelled key.
             rest = self._read_with(old, {key: old[key] for key in old if key in known})
-            is_read = self._matches(self.document, read) and not self._matches(self.document, rest)
+            is_read = self.matches(self.document, read) and not self.matches(self.document, rest)
             self._keeps_order[kind] = is_read and not is_sorted
         return self._keeps_order[kind]
 
@@ -178,7 +178,7 @@ class _Order:
         if not self._checks_left:
             return True
         self._checks_left -= 1
-        return self._matches(self.document, self._read_with(old, variant))
+        return self.matches(self.document, self._read_with(old, variant))
 
     def _read_with(self, old: dict[str, Any], variant: dict[str, Any]) -> Any:
         """Return `document` as read with ``variant`` in the place of ``old``, or None on errors."""
@@ -208,7 +208,7 @@ class _Order:
 
     def index_of(self, known: Any, group: list[Any]) -> int | None:
         """Return the index of the element in the group of ``known`` that has the same data."""
-        for is_same in (self._matches, self._can_replace):  # The cheaper test comes first.
+        for is_same in (self.matches, self._can_replace):  # The cheaper test comes first.
             for index, new in enumerate(group):
                 if is_same(known, new):
                     return index
@@ -230,15 +230,15 @@ class _Order:
         known.update(original)
         return self._is_read_alike(mixed)
 
-    def _matches(self, known: Any, new: Any) -> bool:
+    def matches(self, known: Any, new: Any) -> bool:
         """Return whether two parts are equal, apart from the fields that differ on every read."""
         if isinstance(known, dict) and isinstance(new, dict) and known.keys() == new.keys():
             return all(
-                (id(known), name) in self._generated or self._matches(value, new[name])
+                (id(known), name) in self._generated or self.matches(value, new[name])
                 for name, value in known.items()
             )
         if isinstance(known, list) and isinstance(new, list):
-            return len(known) == len(new) and all(map(self._matches, known, new))
+            return len(known) == len(new) and all(map(self.matches, known, new))
         return bool(known == new)
 
     def is_kept(self, old: list[Any], known: list[Any]) -> bool:
@@ -557,9 +557,8 @@ class _Matching:
         count = len(self.unknown)
         self._pair(old, known, new, has_moved=has_moved)
         has_same_id = known.get(ID) is not None and known[ID] == new.get(ID)
-        # An edited copy looks like a similar new object. Each read may generate another id.
-        is_edited = any(value != new.get(name) for name, value in known.items() if name != ID)
-        if is_replaced and not has_same_id and (successors or is_edited):
+        # An edited copy looks like a similar new object, so only an unchanged copy is no guess.
+        if is_replaced and not has_same_id and (successors or not self._order.matches(known, new)):
             inherited = self.unknown[count:]
             self._maybe_lost |= {e.name for e in inherited if id(e.owner) not in self._claimed}
 
@@ -609,7 +608,7 @@ class _Matching:
         self, elements: list[tuple[Any, Any]], new: list[Any], *, has_moved: bool
     ) -> None:
         """Match the elements of two lists. The others count as departed or as arrived."""
-        matches = self._matches(elements, new)
+        matches = self.matches(elements, new)
         if len(matches) < len(elements):
             elements = self._without_unclear_twins(elements, matches)
             for index in list(self._copies(elements, new, matches)):
@@ -631,7 +630,7 @@ class _Matching:
         matched = set(matches.values())
         self._arrived += [each for index, each in enumerate(new) if index not in matched]
 
-    def _matches(self, elements: list[tuple[Any, Any]], new: list[Any]) -> dict[int, int]:
+    def matches(self, elements: list[tuple[Any, Any]], new: list[Any]) -> dict[int, int]:
         """Return the index in ``new`` of each element that is the same object, or is unchanged."""
         indexes = {id(each): index for index, each in enumerate(new)}
         equal: defaultdict[bytes, deque[int]] = defaultdict(deque)

@@ -222,6 +222,26 @@ def test_a_similar_new_object_that_inherits_unknown_fields_gets_a_warning(new, c
     assert "had to guess" in caplog.text
 
 
+class Sparse(msgspec.Struct, omit_defaults=True):
+    name: str = ""
+
+
+def test_a_new_object_gets_a_warning_even_if_the_old_one_has_only_omitted_defaults(caplog):
+    stored = board(current={"tag": "a"})
+    updated(Board[Sparse], stored, lambda read: replace(read, current=Sparse("b")))
+    assert "had to guess" in caplog.text
+
+
+@dataclass
+class Stamped(Job):
+    created: UUID = field(default_factory=uuid4)
+
+
+def test_a_generated_default_does_not_make_an_unchanged_copy_a_guess(caplog):
+    assert updated(Board[Stamped], board(current=job("a")), deepcopy)["current"]["tag"] == "a"
+    assert not caplog.records
+
+
 def test_a_doubtful_copy_inside_a_moved_object_is_not_rejected(caplog):
     def move(boards):
         boards["new"] = boards.pop("old")
