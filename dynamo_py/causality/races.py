@@ -15,7 +15,6 @@ from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.renewals import CLOCK_LAG_MS_MAX, ttl_set_at
 from dynamo_py.causality.resets import resets_of
 from dynamo_py.causality.siblings import (
-    STAMP_AHEAD_MS_MAX,
     TIMES_FIELD,
     Record,
     Sibling,
@@ -25,6 +24,8 @@ from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE, original_timestamp_of
 from dynamo_py.errors import ProtocolError
 
+STAMP_AHEAD_MS_MAX = 30_000
+"""Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
 CHECKED_SIBLINGS_MAX = 8
 """Maximum number of siblings whose pairs a replica examines in each merge."""
 
@@ -84,13 +85,13 @@ def has_expiry_raced(record: Record, now_ms: int, is_last_write_wins: bool = Fal
 def has_merge_raced(held: Record, incoming: Record, merged: Record, now_ms: int) -> bool:
     """Return whether a replica's merge shows a race over the expiry time that readers may miss.
 
-    An `expire` leaves no trace in an edit that follows the end of the value. And a scan skips a key
-    that a race has ended early.
+    An edit shows no trace of an `expire` that it could not take. And a scan skips a key that a race
+    has ended early.
     """
     for one, other in ((held, incoming), (incoming, held)):
-        for ended in one.siblings:
-            is_change = type(ended) is not Sibling and ended.expiry_stamp.is_change
-            if is_change and any(_revives(edit, ended, merged) for edit in other.siblings):
+        changes = (s for s in one.siblings if type(s) is not Sibling and s.expiry_stamp.is_change)
+        for change in changes:
+            if any(_has_missed(edit, change, merged, now_ms) for edit in other.siblings):
                 return True
     siblings = merged.siblings
     if not 1 < len(siblings) <= CHECKED_SIBLINGS_MAX or merged == held:
@@ -99,15 +100,17 @@ def has_merge_raced(held: Record, incoming: Record, merged: Record, now_ms: int)
     return not any(map(data_type_of, siblings)) and has_expiry_raced(merged, now_ms)
 
 
-def _revives(edit: Sibling, ended: Sibling, merged: Record) -> bool:
-    """Return whether ``edit`` keeps contents that an unseen `expire` of ``ended`` had ended."""
-    return (
-        0 < ended.expires_ms <= milliseconds(edit.timestamp)
-        and edit.is_value_at(milliseconds(edit.timestamp))
-        and edit.expiry_stamp < ended.expiry_stamp
-        and are_versions(edit, ended)
-        and merged.sibling_of(edit.write_id) is not None
-    )
+def _has_missed(edit: Sibling, change: Sibling, merged: Record, now_ms: int) -> bool:
+    """Return whether ``edit`` has missed the `expire` of ``change``, and may not be corrected."""
+    if edit.write_id == change.write_id or edit.expiry_stamp >= change.expiry_stamp:
+        return False
+    kept = merged.sibling_of(edit.write_id)
+    if kept is None or not kept.is_value_at(now_ms) or not are_versions(edit, change):
+        return False
+    has_revived = 0 < change.expires_ms <= milliseconds(edit.timestamp)
+    is_skipped = kept.expiry_stamp < change.expiry_stamp
+    is_guess = not (data_type_of(edit) or edit.expiry_origin.lists_any(change.expiry_origin))
+    return has_revived or is_skipped or is_guess
 
 
 def has_stamp_ahead(record: Record, now_ms: int) -> bool:

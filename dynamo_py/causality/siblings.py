@@ -73,7 +73,7 @@ from dynamo_py.causality.attempts import (
     write_ids_of,
     youngest,
 )
-from dynamo_py.causality.hlc import AHEAD_MS_MAX, TIMESTAMP_MAX, milliseconds, timestamp_at
+from dynamo_py.causality.hlc import AHEAD_MS_MAX, TIMESTAMP_MAX, milliseconds
 from dynamo_py.causality.version_vector import Dot, VersionVector
 from dynamo_py.causality.write_ids import original_timestamp_of
 from dynamo_py.errors import UNREADABLE
@@ -92,8 +92,6 @@ ORIGIN_FIELD = ":origin"
 """Name of the sibling field that stores the `ExpiryOrigin`."""
 ORIGINS_MAX = 16
 """Maximum number of writes that an `ExpiryOrigin` lists: the oldest, and the newest ones."""
-STAMP_AHEAD_MS_MAX = 30_000
-"""Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
 NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD, ORIGIN_FIELD)
 """The fields that nodes maintain, and that are not part of a value."""
 DORMANT = b"\0"
@@ -136,10 +134,14 @@ class ExpiryOrigin(NamedTuple):
         listed = self.attempts
         return len(listed) == ORIGINS_MAX and listed[0] < attempt < listed[1]
 
+    def lists_any(self, other: ExpiryOrigin) -> bool:
+        """Return whether both lists name the same write."""
+        return not write_ids_of(self.attempts).isdisjoint(write_ids_of(other.attempts))
+
     def overlaps(self, other: ExpiryOrigin) -> bool:
         """Return whether the two lists share a write, or may do so through an omitted one."""
         return (
-            not write_ids_of(self.attempts).isdisjoint(write_ids_of(other.attempts))
+            self.lists_any(other)
             or any(map(self.may_omit, other.attempts))
             or any(map(other.may_omit, self.attempts))
         )
@@ -724,17 +726,17 @@ def are_versions(sibling: Sibling, change: Sibling) -> bool:
 def _has_reached_all_origins(edit: Sibling, stamp: ExpiryStamp, changes: Iterable[Sibling]) -> bool:
     """Return whether the `expire` with ``stamp`` applies to all values that ``edit`` merges.
 
-    A write that a full list may omit counts only if it has certainly preceded the `expire`.
+    A full list may have omitted the older ones. It must name the newest, because a write that has
+    followed the `expire` can get an earlier timestamp from a slow clock.
     """
-    if TYPE_FIELD in edit.value_fields:
+    merged = edit.expiry_origin.attempts
+    if TYPE_FIELD in edit.value_fields or not merged:
         return True
     origins = {each.expiry_origin for each in changes if each.expiry_stamp == stamp}
     reached = write_ids_of(each for origin in origins for each in origin.attempts)
-    certain = attempt_of(max(0, stamp.timestamp - timestamp_at(STAMP_AHEAD_MS_MAX)), b"")
+    unlisted = [each for each in merged if each[TIMESTAMP_BYTES:] not in reached]
     return all(
-        each[TIMESTAMP_BYTES:] in reached
-        or (each < certain and any(origin.may_omit(each) for origin in origins))
-        for each in edit.expiry_origin.attempts
+        each != merged[-1] and any(origin.may_omit(each) for origin in origins) for each in unlisted
     )
 
 

@@ -22,6 +22,7 @@ from dynamo_py.causality import (
 from dynamo_py.causality.codec import without_marks
 from dynamo_py.causality.data_types import Operation, encode_change
 from dynamo_py.causality.inherited_expiry import encoded_inheritance
+from dynamo_py.causality.races import has_merge_raced
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, ORIGINS_MAX, with_field
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
@@ -269,17 +270,40 @@ def test_a_full_list_of_origins_includes_no_overwritten_value_and_no_unmerged_pu
     assert apart.siblings[0] in apart.merge(key.after(merged, "expire")).siblings
 
 
-@pytest.mark.parametrize(("pause_ms", "is_reached"), [(20_000, False), (40_000, True)])
-def test_an_omitted_period_shortens_only_the_values_that_any_clock_dates_earlier(
-    pause_ms, is_reached
-):
+def test_an_omitted_period_does_not_shorten_the_edit_of_an_unrelated_put():
     key = Key("")
     first = key.after(EMPTY, "permanent")
-    apart = key.after(key.after(EMPTY, "permanent"), "keep")
-    key.now_ms += pause_ms
+    apart = key.after(key.after(EMPTY, "permanent"), "keep")  # Its clock may have been behind.
     puts = [key.after(EMPTY, "permanent") for _ in range(ORIGINS_MAX)]
     shortened = key.after(merged_in_steps(key, first, puts), "expire")
-    assert (apart.siblings[0] not in apart.merge(shortened).siblings) == is_reached
+    assert apart.siblings[0] in apart.merge(shortened).siblings
+
+
+@pytest.mark.parametrize("more", [1, 5, ORIGINS_MAX - 2])
+def test_an_expire_after_further_merges_shortens_an_edit_with_a_full_list(more):
+    key = Key("")
+    start = merged_in_steps(key, EMPTY, [key.after(EMPTY, "permanent") for _ in range(20)])
+    edited = key.after(start, "keep")
+    further = merged_in_steps(key, start, [key.after(EMPTY, "permanent") for _ in range(more)])
+    shortened = key.after(further, "expire")
+    merged = edited.merge(shortened)
+    assert expiry_of(merged) == key.model_ms
+    assert not has_merge_raced(edited, shortened, merged, key.now_ms)
+
+
+def test_a_merge_reports_an_expire_that_it_skips_or_applies_by_a_guess():
+    key = Key("")
+    start = key.after(EMPTY, "permanent")
+    merged = key.after(start.merge(key.after(EMPTY, "ttl")), "keep")
+    skipped = key.after(start, "expire")
+    assert has_merge_raced(merged, skipped, merged.merge(skipped), key.now_ms)
+    first, omitted = key.after(EMPTY, "ttl"), key.after(EMPTY, "ttl")
+    puts = [key.after(EMPTY, "ttl") for _ in range(ORIGINS_MAX)]
+    full = merged_in_steps(key, first.merge(omitted), puts)
+    for source, is_guess in ((first, False), (omitted, True)):
+        extended = key.after(source, "never")
+        assert expiry_of(full.merge(extended)) == 0
+        assert has_merge_raced(full, extended, full.merge(extended), key.now_ms) == is_guess
 
 
 def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():

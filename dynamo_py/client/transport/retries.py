@@ -75,7 +75,8 @@ SHARED_LANE = (
 )
 LATE_ATTEMPT = (
     "an attempt of a write with a long timeout got no reply, and can bring the key back if it"
-    " arrives after the key was deleted and purged: keep timeouts below the nodes' forget_after_s"
+    " arrives after the key was deleted and purged: keep timeouts below the nodes' forget_after_s,"
+    " or ignore this if they already are"
 )
 
 
