@@ -11,15 +11,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo_py.causality.attempts import TIMESTAMP_BYTES
 from dynamo_py.causality.hlc import later
-from dynamo_py.causality.siblings import ORIGINS_MAX, ExpiryOrigin, ExpiryStamp, Sibling
+from dynamo_py.causality.siblings import ExpiryOrigin, ExpiryStamp, Sibling
 from dynamo_py.errors import UNREADABLE
 
 FAR_FUTURE = 2**63
 """A timestamp that is thousands of years away. Beyond it, stamps may only rise in small steps."""
-ENCODED_BYTES_MAX = 1024
-"""Maximum size of an encoded `InheritedExpiry`. A full list of origins takes less than half."""
+MERGED_ORIGINS_MAX = 16
+"""Number of origins beyond which a merged value lists only the values of its latest merge."""
+ENCODED_BYTES_MAX = 8192
+"""Maximum size of an encoded `InheritedExpiry`, which has room for a merge of 400 siblings."""
 
 
 class InheritedExpiry(NamedTuple):
@@ -27,6 +28,7 @@ class InheritedExpiry(NamedTuple):
 
     stamp: ExpiryStamp
     origin: ExpiryOrigin
+    """After a merge, its ``write_id`` is empty until the update's own id replaces it."""
 
 
 _decoder = msgspec.msgpack.Decoder(InheritedExpiry)
@@ -53,17 +55,20 @@ def inherited_from(values: Sequence[Sibling], expires_ms: int) -> InheritedExpir
     """Return the inheritance of an update that replaces ``values``, and ends at ``expires_ms``."""
     source = max(values, key=lambda each: (each.expires_ms == expires_ms, each.expiry_stamp))
     stamp, origin = source.expiry_stamp, source.expiry_origin
-    if len(values) == 1:
-        return InheritedExpiry(stamp, origin)
-    lists = {each.expiry_origin.attempts for each in values}
-    # The attempts of a retried write count as one origin, with the time of the first.
-    by_id = {each[TIMESTAMP_BYTES:]: each for each in sorted(set().union(*lists), reverse=True)}
-    if all(len(each) == len(by_id) for each in lists):  # All values have the same origins.
+    origins = [each.expiry_origin for each in values] if len(values) > 1 else []
+    own_ids = {each.write_id for each in origins}
+    if len(own_ids) < 2:
         return InheritedExpiry(stamp, origin)
     stamps = {each.expiry_stamp for each in values}
     if len(stamps) > 1:
         # Override an `expire` of only some values, instead of passing it on to the others' edits.
         stamp = ExpiryStamp(later(0, max(stamps).timestamp), is_change=False)
-    attempts = sorted(by_id.values())
-    del attempts[1 : 1 - ORIGINS_MAX]  # See `ExpiryOrigin.may_omit`.
-    return InheritedExpiry(stamp, origin._replace(attempts=tuple(attempts)))
+    # A value that is itself a merge passes its origins on. A list that omitted some of them would
+    # let an `expire` of the rest shorten the whole value, so a long list is replaced as a whole.
+    all_ids = {first for each in origins for first in each.merged_ids or [each.write_id]}
+    has_room = len(all_ids) <= MERGED_ORIGINS_MAX or all_ids == own_ids
+    merged_ids = tuple(sorted(all_ids if has_room else own_ids))
+    is_partial = not has_room or any(each.is_partial for each in origins)
+    return InheritedExpiry(
+        stamp, origin._replace(write_id=b"", merged_ids=merged_ids, is_partial=is_partial)
+    )

@@ -105,12 +105,12 @@ def _has_missed(edit: Sibling, change: Sibling, merged: Record, now_ms: int) -> 
     if edit.write_id == change.write_id or edit.expiry_stamp >= change.expiry_stamp:
         return False
     kept = merged.sibling_of(edit.write_id)
-    if kept is None or not kept.is_value_at(now_ms) or not are_versions(edit, change):
+    if kept is None or not kept.is_value_at(now_ms):
         return False
+    if not are_versions(edit, change):  # They may still share an origin that a list has lost.
+        return edit.is_edit and (edit.expiry_origin.is_partial or change.expiry_origin.is_partial)
     has_revived = 0 < change.expires_ms <= milliseconds(edit.timestamp)
-    is_skipped = kept.expiry_stamp < change.expiry_stamp
-    is_guess = not (data_type_of(edit) or edit.expiry_origin.lists_any(change.expiry_origin))
-    return has_revived or is_skipped or is_guess
+    return has_revived or kept.expiry_stamp < change.expiry_stamp
 
 
 def has_stamp_ahead(record: Record, now_ms: int) -> bool:
@@ -201,9 +201,7 @@ def _has_outlived_write(siblings: Sequence[Sibling], now_ms: int) -> bool:
     ended = [s for s in siblings if s.value is not None and not s.is_value_at(now_ms)]
     edits = [s for s in siblings if ended and s.is_value_at(now_ms) and s.is_edit]
     return any(
-        max(edit.expiry_origin.attempts, default=b"") < write.attempt
-        and ttl_set_at(edit) < write.timestamp
-        and not write.is_edit
+        ttl_set_at(edit) < write.timestamp and not write.is_edit
         for edit in edits
         for write in ended
     )

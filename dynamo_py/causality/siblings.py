@@ -90,8 +90,6 @@ RESETS_FIELD = ":resets"
 """Name of the sibling field that stores the resets of `dynamo_py.causality.resets`."""
 ORIGIN_FIELD = ":origin"
 """Name of the sibling field that stores the `ExpiryOrigin`."""
-ORIGINS_MAX = 16
-"""Maximum number of writes that an `ExpiryOrigin` lists: the oldest, and the newest ones."""
 NODE_FIELDS = (EXPIRY_FIELD, RESETS_FIELD, ORIGIN_FIELD)
 """The fields that nodes maintain, and that are not part of a value."""
 DORMANT = b"\0"
@@ -121,30 +119,22 @@ NO_STAMP = ExpiryStamp(0, is_change=False)
 class ExpiryOrigin(NamedTuple):
     """Describes how an edit has derived its expiry time, for an `expire` that it has not seen."""
 
-    attempts: Annotated[tuple[Attempt, ...], msgspec.Meta(max_length=ORIGINS_MAX)]
-    """The writes that have set the expiry time regardless of the old one, oldest first. There are
-    several after a merge of siblings, and none for a CRDT."""
+    write_id: bytes
+    """The last write that has set the expiry time regardless of the old one. Empty for a CRDT."""
     ttl_set_at: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The timestamp of the last edit that has set a TTL because of the old expiry time, or 0."""
     expires_ms: Annotated[int, msgspec.Meta(ge=0)] = NEVER_EXPIRES
     """The expiry time that this edit has set."""
+    merged_ids: tuple[bytes, ...] = ()
+    """If the write ``write_id`` has merged values of several origins, their ``write_id``. An
+    origin that is itself a merge contributes its ``merged_ids`` instead, if there is room."""
+    is_partial: bool = False
+    """Whether any merge has lacked that room, so that earlier origins are unknown."""
 
-    def may_omit(self, attempt: bytes) -> bool:
-        """Return whether the list is full, and ``attempt`` is from the period that it omits."""
-        listed = self.attempts
-        return len(listed) == ORIGINS_MAX and listed[0] < attempt < listed[1]
-
-    def lists_any(self, other: ExpiryOrigin) -> bool:
-        """Return whether both lists name the same write."""
-        return not write_ids_of(self.attempts).isdisjoint(write_ids_of(other.attempts))
-
-    def overlaps(self, other: ExpiryOrigin) -> bool:
-        """Return whether the two lists share a write, or may do so through an omitted one."""
-        return (
-            self.lists_any(other)
-            or any(map(self.may_omit, other.attempts))
-            or any(map(other.may_omit, self.attempts))
-        )
+    @property
+    def write_ids(self) -> set[bytes]:
+        """The origins whose `expire` concerns this edit."""
+        return {self.write_id, *self.merged_ids}
 
     def encode(self) -> bytes:
         """Return the content of `ORIGIN_FIELD`."""
@@ -215,12 +205,13 @@ class Sibling(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     @property
     def expiry_origin(self) -> ExpiryOrigin:
         """The origin of ``expires_ms``. A write that is not an edit is its own origin."""
-        return ExpiryOrigin((self.attempt,))
+        return ExpiryOrigin(self.write_id)
 
     @property
     def is_edit(self) -> bool:
         """Whether this plain value has derived its expiry time from the values that it replaces."""
-        return self.expiry_origin.attempts != (self.attempt,)
+        origin = self.expiry_origin
+        return origin.write_id != self.write_id or bool(origin.merged_ids)
 
     def expiry_after(self, stamp: ExpiryStamp, expires_ms: int) -> int:
         """Return the expiry time if an `expire` to ``expires_ms`` takes effect as of ``stamp``.
@@ -270,7 +261,7 @@ class SiblingWithFields(Sibling, frozen=True, array_like=True, forbid_unknown_fi
         if content := dict(self.fields).get(ORIGIN_FIELD):
             with suppress(*UNREADABLE):  # An older node stores any field that a client sends.
                 return _origins.decode(content)
-        return ExpiryOrigin((self.attempt,))
+        return ExpiryOrigin(self.write_id)
 
     @property
     def value_fields(self) -> dict[str, bytes]:
@@ -720,24 +711,15 @@ def are_versions(sibling: Sibling, change: Sibling) -> bool:
         # Release 0.3 drops the stamp of a CRDT, or copies it next to a new expiry time. Its nodes
         # would never accept another expiry time for such a write, so replicas would not converge.
         return sibling.expiry_stamp > NO_STAMP
-    return sibling.is_edit and sibling.expiry_origin.overlaps(change.expiry_origin)
+    return not change.expiry_origin.write_ids.isdisjoint(sibling.expiry_origin.write_ids)
 
 
 def _has_reached_all_origins(edit: Sibling, stamp: ExpiryStamp, changes: Iterable[Sibling]) -> bool:
-    """Return whether the `expire` with ``stamp`` applies to all values that ``edit`` merges.
-
-    A full list may have omitted the older ones. It must name the newest, because a write that has
-    followed the `expire` can get an earlier timestamp from a slow clock.
-    """
-    merged = edit.expiry_origin.attempts
-    if TYPE_FIELD in edit.value_fields or not merged:
-        return True
-    origins = {each.expiry_origin for each in changes if each.expiry_stamp == stamp}
-    reached = write_ids_of(each for origin in origins for each in origin.attempts)
-    unlisted = [each for each in merged if each[TIMESTAMP_BYTES:] not in reached]
-    return all(
-        each != merged[-1] and any(origin.may_omit(each) for origin in origins) for each in unlisted
-    )
+    """Return whether the `expire` with ``stamp`` has changed all values that ``edit`` merges."""
+    origin = edit.expiry_origin
+    origins = [each.expiry_origin for each in changes if each.expiry_stamp == stamp]
+    reached = set().union(*(each.write_ids for each in origins))
+    return origin.write_id in reached or reached.issuperset(origin.merged_ids)
 
 
 def _had_expired_beside(sibling: Sibling, change: Sibling, kept: Sequence[Sibling]) -> bool:

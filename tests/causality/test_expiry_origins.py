@@ -21,9 +21,13 @@ from dynamo_py.causality import (
 )
 from dynamo_py.causality.codec import without_marks
 from dynamo_py.causality.data_types import Operation, encode_change
-from dynamo_py.causality.inherited_expiry import encoded_inheritance
+from dynamo_py.causality.inherited_expiry import (
+    ENCODED_BYTES_MAX,
+    MERGED_ORIGINS_MAX,
+    encoded_inheritance,
+)
 from dynamo_py.causality.races import has_merge_raced
-from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, ORIGINS_MAX, with_field
+from dynamo_py.causality.siblings import IF_NOT_EXPIRED, ORIGIN_FIELD, with_field
 from dynamo_py.config import LARGE_VALUE_BYTES
 from dynamo_py.errors import ProtocolError
 from dynamo_py.storage.replica.expiry import with_new_expiry
@@ -220,9 +224,9 @@ def test_an_outdated_coordinator_keeps_an_expire_that_only_it_has():
     "inherited",
     [
         b"\xc1",
-        msgpack.encode([[-1, True], [[]]]),
-        msgpack.encode([[2**64 - 1, True], [[]]]),
-        msgpack.encode([[1, True], [[bytes(24)] * (ORIGINS_MAX + 1)]]),
+        msgpack.encode([[-1, True], [b"id"]]),
+        msgpack.encode([[2**64 - 1, True], [b"id"]]),
+        msgpack.encode([[1, True], [bytes(ENCODED_BYTES_MAX)]]),
     ],
 )
 def test_an_invalid_inheritance_is_ignored(inherited):
@@ -243,67 +247,48 @@ def merged_in_steps(key, held, puts):
     return held
 
 
-@pytest.mark.parametrize("count", [3, ORIGINS_MAX, ORIGINS_MAX + 1, 3 * ORIGINS_MAX])
-def test_an_unseen_expire_reaches_any_number_of_merges_in_any_order(count):
+@pytest.mark.parametrize(
+    "count", [3, MERGED_ORIGINS_MAX, MERGED_ORIGINS_MAX + 1, 3 * MERGED_ORIGINS_MAX]
+)
+def test_an_unseen_expire_reaches_any_number_of_merges_or_is_reported(count):
     for seed in range(12):
         key = Key("", seed)
         puts = [key.after(EMPTY, "ttl") for _ in range(count)]
         here = merged_in_steps(key, EMPTY, puts)
         some = merged_in_steps(key, EMPTY, key.random.sample(puts, key.random.randint(1, count)))
-        assert expiry_of(here.merge(key.after(some, "never"))) == 0, seed
         every = merged_in_steps(key, EMPTY, puts)
         end_ms = key.now_ms + 1000
         shortened = with_new_expiry(every, timestamp_at(key.now_ms + 1), end_ms, key.now_ms)
-        assert expiry_of(here.merge(shortened)) == end_ms, seed
-        # A put that follows the `expire` keeps the merged value alive.
-        later = merged_in_steps(key, here, [key.after(EMPTY, "permanent")])
-        assert later.siblings[0] in later.merge(shortened).siblings, seed
+        for changed in (key.after(some, "never"), shortened):
+            merged = here.merge(changed)
+            is_applied = merged.sibling_of(here.siblings[0].write_id).expires_ms == expiry_of(
+                changed
+            )
+            assert is_applied or count > MERGED_ORIGINS_MAX, seed
+            assert is_applied or has_merge_raced(here, changed, merged, key.now_ms), seed
 
 
-def test_a_full_list_of_origins_includes_no_overwritten_value_and_no_unmerged_put():
+@pytest.mark.parametrize("count", [3, MERGED_ORIGINS_MAX - 1, MERGED_ORIGINS_MAX, 40])
+def test_an_expire_never_ends_a_put_that_it_has_not_seen(count):
+    for seed in range(12):
+        key = Key("", seed)
+        puts = [key.after(EMPTY, "permanent") for _ in range(count + 1)]
+        unseen = puts.pop(key.random.randrange(len(puts)))  # Of any age.
+        shared = merged_in_steps(key, EMPTY, puts)
+        shortened = key.after(shared, "expire")
+        for edited in (key.after(unseen, "keep"), key.after(shared.merge(unseen), "keep")):
+            assert edited.siblings[0] in edited.merge(shortened).siblings, seed
+
+
+def test_an_outdated_coordinator_keeps_the_origins_of_a_merge():
     key = Key("")
-    ancient = key.after(key.after(EMPTY, "ttl"), "never")
-    first = key.after(ancient, "ttl")
-    apart = key.after(EMPTY, "permanent")
-    merged = merged_in_steps(key, first, [key.after(EMPTY, "ttl") for _ in range(2 * ORIGINS_MAX)])
-    assert merged.merge(ancient) == merged
-    assert apart.siblings[0] in apart.merge(key.after(merged, "expire")).siblings
-
-
-def test_an_omitted_period_does_not_shorten_the_edit_of_an_unrelated_put():
-    key = Key("")
-    first = key.after(EMPTY, "permanent")
-    apart = key.after(key.after(EMPTY, "permanent"), "keep")  # Its clock may have been behind.
-    puts = [key.after(EMPTY, "permanent") for _ in range(ORIGINS_MAX)]
-    shortened = key.after(merged_in_steps(key, first, puts), "expire")
-    assert apart.siblings[0] in apart.merge(shortened).siblings
-
-
-@pytest.mark.parametrize("more", [1, 5, ORIGINS_MAX - 2])
-def test_an_expire_after_further_merges_shortens_an_edit_with_a_full_list(more):
-    key = Key("")
-    start = merged_in_steps(key, EMPTY, [key.after(EMPTY, "permanent") for _ in range(20)])
-    edited = key.after(start, "keep")
-    further = merged_in_steps(key, start, [key.after(EMPTY, "permanent") for _ in range(more)])
-    shortened = key.after(further, "expire")
-    merged = edited.merge(shortened)
-    assert expiry_of(merged) == key.model_ms
-    assert not has_merge_raced(edited, shortened, merged, key.now_ms)
-
-
-def test_a_merge_reports_an_expire_that_it_skips_or_applies_by_a_guess():
-    key = Key("")
-    start = key.after(EMPTY, "permanent")
-    merged = key.after(start.merge(key.after(EMPTY, "ttl")), "keep")
-    skipped = key.after(start, "expire")
-    assert has_merge_raced(merged, skipped, merged.merge(skipped), key.now_ms)
-    first, omitted = key.after(EMPTY, "ttl"), key.after(EMPTY, "ttl")
-    puts = [key.after(EMPTY, "ttl") for _ in range(ORIGINS_MAX)]
-    full = merged_in_steps(key, first.merge(omitted), puts)
-    for source, is_guess in ((first, False), (omitted, True)):
-        extended = key.after(source, "never")
-        assert expiry_of(full.merge(extended)) == 0
-        assert has_merge_raced(full, extended, full.merge(extended), key.now_ms) == is_guess
+    first, second = key.after(EMPTY, "permanent"), key.after(EMPTY, "permanent")
+    merged = key.after(first.merge(second), "keep", coordinator=first)
+    assert merged.siblings[0].expiry_origin.write_id == merged.siblings[0].write_id
+    partly = key.after(first, "expire")
+    assert expiry_of(merged.merge(partly)) == 0
+    assert has_merge_raced(merged, partly, merged.merge(partly), key.now_ms)
+    assert expiry_of(merged.merge(key.after(first.merge(second), "expire"))) == key.model_ms
 
 
 def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():
@@ -335,7 +320,7 @@ def test_an_unseen_extension_of_either_sibling_reaches_their_merge():
     assert all(expiry_of(merged.merge(key.after(each, "never"))) == 0 for each in values)
 
 
-@pytest.mark.parametrize("merges", [2, 5, ORIGINS_MAX - 1, ORIGINS_MAX, 3 * ORIGINS_MAX])
+@pytest.mark.parametrize("merges", [2, 5, MERGED_ORIGINS_MAX - 1])
 def test_an_unseen_extension_reaches_a_series_of_merges(merges):
     key = Key("")
     merged = first = key.after(EMPTY, "ttl")
@@ -356,12 +341,12 @@ def test_an_unseen_expire_of_all_values_reaches_a_merge_in_two_steps():
 def test_a_value_remembers_a_bounded_number_of_origins():
     key = Key("")
     merged = key.after(EMPTY, "ttl")
-    for _ in range(3 * ORIGINS_MAX):
+    for _ in range(3 * MERGED_ORIGINS_MAX):
         merged = key.after(merged.merge(key.after(EMPTY, "ttl")), "keep")
-        assert len(merged.siblings[0].expiry_origin.attempts) <= ORIGINS_MAX
+        assert len(merged.siblings[0].expiry_origin.merged_ids) <= MERGED_ORIGINS_MAX
 
 
-@pytest.mark.parametrize("merges", range(ORIGINS_MAX - 2, ORIGINS_MAX + 2))
+@pytest.mark.parametrize("merges", range(MERGED_ORIGINS_MAX - 2, MERGED_ORIGINS_MAX + 2))
 def test_earlier_merges_do_not_displace_the_values_of_the_latest_merge(merges):
     key = Key("")
     other = key.after(EMPTY, "permanent")
@@ -419,4 +404,4 @@ def test_an_origin_is_hidden_from_older_clients_and_ignored_if_unreadable():
     assert sibling.expiry_origin == start.siblings[0].expiry_origin
     assert not sibling.value_fields
     assert ORIGIN_FIELD.encode() not in without_marks(encode_record(updated))
-    assert with_field(sibling, ORIGIN_FIELD, b"\xc1").expiry_origin.attempts == (sibling.attempt,)
+    assert with_field(sibling, ORIGIN_FIELD, b"\xc1").expiry_origin.write_id == sibling.write_id

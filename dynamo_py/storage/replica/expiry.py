@@ -179,7 +179,7 @@ def with_origin(new: Sibling, held: Record, now_ms: int, *, has_default_ttl: boo
     if not data_type:
         return with_inherited(new, inherited_from(values, new.expires_ms), sets_ttl=not kept)
     source = max(kept or values, key=_stamp_to_inherit)
-    stamp, origin = _stamp_to_inherit(source), source.expiry_origin._replace(attempts=())
+    stamp, origin = _stamp_to_inherit(source), source.expiry_origin._replace(write_id=b"")
     # All versions of a CRDT belong together, so it needs an origin only for `ttl_set_at`.
     if kept and origin.ttl_set_at <= stamp.timestamp:
         return with_expiry(new, new.expires_ms, stamp)
@@ -191,6 +191,8 @@ def with_inherited(new: Sibling, inherited: InheritedExpiry, *, sets_ttl: bool) 
     stamp, origin = inherited
     if stamp.timestamp:
         new = with_expiry(new, new.expires_ms, stamp)
+    if origin.merged_ids and not origin.write_id:
+        origin = origin._replace(write_id=new.write_id)
     if sets_ttl:
         origin = origin._replace(ttl_set_at=new.timestamp, expires_ms=new.expires_ms)
     return with_field(new, ORIGIN_FIELD, origin.encode())

@@ -107,7 +107,7 @@ class _PutTail(Request[Stored], frozen=True, kw_only=True):
     """With ``expiry_seen``, the expiry stamp and the origin of the values that you have read. A
     coordinator that lacks these values needs them to preserve a concurrent ``expire``. For one
     value, send the MessagePack array ``[[timestamp, is_change], origin]``, where ``origin`` is the
-    decoded field ``:origin``, or ``[[attempt]]`` without that field. Invalid bytes are ignored."""
+    decoded field ``:origin``, or ``[write_id]`` without that field. Invalid bytes are ignored."""
 
 
 @request(
