@@ -14,12 +14,7 @@ from dynamo_py.causality.field_times import times_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
 from dynamo_py.causality.renewals import CLOCK_LAG_MS_MAX, ttl_set_at
 from dynamo_py.causality.resets import resets_of
-from dynamo_py.causality.siblings import (
-    TIMES_FIELD,
-    Record,
-    Sibling,
-    are_versions,
-)
+from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling, are_versions
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE, original_timestamp_of
 from dynamo_py.errors import ProtocolError

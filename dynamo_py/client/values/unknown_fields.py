@@ -608,7 +608,7 @@ class _Matching:
         self, elements: list[tuple[Any, Any]], new: list[Any], *, has_moved: bool
     ) -> None:
         """Match the elements of two lists. The others count as departed or as arrived."""
-        matches = self.matches(elements, new)
+        matches = self._matches(elements, new)
         if len(matches) < len(elements):
             elements = self._without_unclear_twins(elements, matches)
             for index in list(self._copies(elements, new, matches)):
@@ -630,7 +630,7 @@ class _Matching:
         matched = set(matches.values())
         self._arrived += [each for index, each in enumerate(new) if index not in matched]
 
-    def matches(self, elements: list[tuple[Any, Any]], new: list[Any]) -> dict[int, int]:
+    def _matches(self, elements: list[tuple[Any, Any]], new: list[Any]) -> dict[int, int]:
         """Return the index in ``new`` of each element that is the same object, or is unchanged."""
         indexes = {id(each): index for index, each in enumerate(new)}
         equal: defaultdict[bytes, deque[int]] = defaultdict(deque)
