@@ -43,8 +43,9 @@ PASSED = SpikeResult(
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_spike_passes(kind):
-    # Bulk deletes take seconds under load, so too few of them would end within a short spike.
-    result = run_spike(Spike(kind) if kind == "delete-many" else Spike(kind, duration_s=SHORT_S))
+    # These calls take seconds under load, so too few of them would end within a short spike.
+    is_slow = kind in ("delete-many", "locks")
+    result = run_spike(Spike(kind) if is_slow else Spike(kind, duration_s=SHORT_S))
     assert list(result.shortfalls()) == [], str(result)
     assert result.errors, "the nodes were not overloaded"
 
