@@ -1,6 +1,6 @@
 """Recognizes records whose values may be wrong after a race. This module is pure.
 
-A record does not keep enough history to resolve these races, so readers only warn about them.
+A record does not keep enough history to resolve these races, so readers and nodes only warn.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dynamo_py.errors import ProtocolError
 STAMP_AHEAD_MS_MAX = 30_000
 """Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
 CHECKED_SIBLINGS_MAX = 8
-"""Maximum number of siblings whose pairs a replica examines in each merge."""
+"""Maximum number of siblings for which a replica runs `has_expiry_raced` after a merge."""
 
 
 def has_restore_raced(record: Record) -> bool:

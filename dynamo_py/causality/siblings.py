@@ -49,7 +49,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -681,8 +680,7 @@ def _with_latest_expiry(
     ``kept`` holds all siblings that remain after the merge.
     """
     latest = sibling.expiry_stamp, sibling.expires_ms
-    # One `expire` may have changed many siblings.
-    has_reached_all = cache(lambda stamp: _has_reached_all_origins(sibling, stamp, changes))
+    has_reached_all: dict[ExpiryStamp, bool] = {}  # One `expire` may have changed many siblings.
     for change in changes:
         stamp = change.expiry_stamp
         if change.write_id == sibling.write_id:
@@ -692,7 +690,9 @@ def _with_latest_expiry(
             # If that time had passed when this version was written, its edit would be lost.
             is_in_time = not NEVER_EXPIRES < expires_ms <= milliseconds(sibling.timestamp)
             is_shorter = NEVER_EXPIRES < expires_ms < (sibling.expires_ms or math.inf)
-            if is_shorter and not has_reached_all(stamp):
+            if is_shorter and stamp not in has_reached_all:
+                has_reached_all[stamp] = _has_reached_all_origins(sibling, stamp, changes)
+            if is_shorter and not has_reached_all[stamp]:
                 continue  # It would also end a merged value for which it was not meant.
             if is_in_time and not _had_expired_beside(sibling, change, kept):
                 latest = max(latest, (stamp, expires_ms))

@@ -1,4 +1,4 @@
-"""Logs the successful calls that no single node has put in order with other clients' writes."""
+"""Logs the calls whose results may be wrong after a race, a late attempt or an outage."""
 
 from __future__ import annotations
 

@@ -390,7 +390,7 @@ class Update:
         is_confirmed = self._ticket.queue.conflicts and version == self._version_read
         self._version_read = version
         before = unchanged_draft(found, read, checks_expiry=found.exists and not is_confirmed)
-        # Only another replica of an ordinary bucket can coordinate the write without this value.
+        # The coordinator may lack this value, unless the bucket is strong or it is the only node.
         if found.exists and not (self._target.is_strong or self._requests.is_single_node):
             values = record_in(read).values(read.now_ms)
             inherited = encoded_inheritance(values, before.expires_ms or NEVER_EXPIRES)

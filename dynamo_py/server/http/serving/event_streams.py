@@ -53,7 +53,7 @@ def cursor_event(cursor: str, *, is_dispatched: bool) -> bytes:
 
 
 def warning_event(message: str, *, is_dispatched: bool) -> bytes:
-    """Return a warning as an event, or as a comment for the clients that `cursor_event` names."""
+    """Return a warning as an event, or as a comment, which no script mistakes for a change."""
     if is_dispatched:
         return b"event: warning\n" + event_data({"message": message})
     return b": warning: %b\n" % message.encode()
