@@ -44,6 +44,7 @@ from dynamo_py.causality.hlc import AHEAD_MS_MAX, milliseconds, timestamp_at
 from dynamo_py.cluster.failure_units import vote_shares
 from dynamo_py.cluster.view import ClusterView
 from dynamo_py.runtime.environment import Clock
+from dynamo_py.runtime.observability.log import get_logger
 
 TOLERATED_MS = AHEAD_MS_MAX + 5_000
 """Maximum difference between two clocks that still counts as agreement.
@@ -64,6 +65,8 @@ KEPT_S = 600.0
 """How long a member's clock still counts after the member's last message."""
 CLOCKS_MAX = 32
 """Maximum number of other clocks that count. The most recent readings are kept."""
+
+log = get_logger("dynamo_py.cluster.cluster_clock")
 
 
 class _ClockRange(NamedTuple):
@@ -149,6 +152,14 @@ class ClusterClock:
         now_s = self.monotonic()
         self._read_own(now_s)  # The machine may have been suspended since the last message.
         return int(now_s * 1000 + self._latest_ms)
+
+    def lag_ms(self, node: bytes) -> int | None:
+        """Return how far the cluster time of ``node`` may be behind, or None without a reading."""
+        if (readings := self._others.get(node)) is None:
+            return None
+        lag_ms = int(self._earliest_ms - readings.earliest_ms)
+        # Either clock may be `TOLERATED_MS` from the median. Beyond that, its node corrects it.
+        return lag_ms if 0 < lag_ms <= 2 * TOLERATED_MS else 0
 
     def on_view(self, view: ClusterView) -> None:
         """Learn which members share a machine, and discard the clocks of removed nodes."""
@@ -240,17 +251,24 @@ class ClusterClock:
         low_ms, high_ms = self._own_ms - TOLERATED_MS / 2, self._own_ms + TOLERATED_MS / 2
         # This runs for every gossip message, and clocks that all agree need no vote.
         if all(low_ms <= each.earliest_ms and each.latest_ms <= high_ms for each in clocks):
-            self._earliest_ms = self._latest_ms = self._own_ms
+            self._set_time(self._own_ms, self._own_ms)
             return self._own_ms
         machines = [self._machines.get(node, node) for node in self._others]
         votes = vote_shares([self._own_machine, *machines])
         earliest_ms, _ = _medians([readings.earliest_ms for readings in clocks], votes)
         correct_ms, latest_ms = _medians([readings.latest_ms for readings in clocks], votes)
-        self._earliest_ms = self._own_if_close(earliest_ms)
-        self._latest_ms = self._own_if_close(latest_ms)
+        self._set_time(self._own_if_close(earliest_ms), self._own_if_close(latest_ms))
         # Use the later readings, so that the clock of a machine that was suspended is not reported
         # as wrong.
         return correct_ms
+
+    def _set_time(self, earliest_ms: float, latest_ms: float) -> None:
+        if self._earliest_ms and (back_ms := self._earliest_ms - earliest_ms) > TOLERATED_MS:
+            log.warning(
+                "the cluster's time has moved back, so values that had expired may return",
+                back_s=int(back_ms // 1000),
+            )
+        self._earliest_ms, self._latest_ms = earliest_ms, latest_ms
 
     def _own_if_close(self, median_ms: float) -> float:
         return median_ms if abs(median_ms - self._own_ms) > TOLERATED_MS else self._own_ms

@@ -242,3 +242,20 @@ def test_a_clock_that_went_ahead_during_a_long_silence_is_still_corrected(member
     for _ in range(int(CONFIRMED_S) + 1):
         member.hear(a=0, b=0)
     assert member.errors_ms[0] == 0
+
+
+@pytest.mark.parametrize(("wrong", "warnings"), [("", 0), ("a", 0), ("ab", 1)])
+def test_only_a_step_back_of_the_median_causes_a_warning(member, wrong, warnings, caplog):
+    member.hear(a=0, b=0)
+    for _ in range(10):
+        member.hear(**{name: -HOUR_MS if name in wrong else 0 for name in "ab"})
+    for _ in range(10):
+        member.hear(a=0, b=0)
+    assert caplog.text.count("time has moved back") == warnings
+
+
+@pytest.mark.parametrize(("ahead_ms", "lag_ms"), [(5000, 0), (-5000, 5000), (-HOUR_MS, 0)])
+def test_a_lag_counts_unless_its_node_corrects_it(member, ahead_ms, lag_ms):
+    member.hear(a=0, b=ahead_ms)
+    assert member.clock.lag_ms(b"b") == lag_ms
+    assert member.clock.lag_ms(b"unheard") is None

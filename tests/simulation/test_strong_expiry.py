@@ -139,8 +139,9 @@ def test_a_listing_shows_a_value_that_has_expired_only_on_its_own_node(is_missin
     Simulation(nodes=3, partitions=4).run(main)
 
 
+@pytest.mark.parametrize("is_left_out", [False, True])
 @pytest.mark.parametrize("slow", [1, 2, 3])
-def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow):
+def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow, is_left_out):
     async def main(sim):
         seats, view = await seats_with_index(sim), sim.nodes[slow].view
         routes = {key: view.route(view.partition_of(routing_key(SEATS, key))) for key in "abcdefgh"}
@@ -148,8 +149,13 @@ def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow):
         hold = await seats.put(key, HOLD, ttl=TTL_S)
         await jump(sim, {slow}, -SKEW_S)
         await trio.sleep(TTL_S + 2)
-        async with sim.store.snapshot(SEATS) as snapshot:
+        if is_left_out:
+            sim.slow(slow, delay_s=1)
+            sim.network.block([("reader", f"n{slow}")])
+        async with sim.client("reader") as reader, reader.snapshot(SEATS) as snapshot:
+            sim.heal()
             await seats.put(key, "sold", context=hold)
+            await trio.sleep(SKEW_S)
             assert (await snapshot.bucket(SEATS).get(key)).one() == HOLD
 
     Simulation(nodes=3, partitions=4).run(main)
@@ -207,6 +213,19 @@ def test_a_slow_clock_revives_no_half_purged_value_if_tombstones_are_kept_briefl
             await assert_stays_expired(seats, hold)
 
     Simulation(nodes=3, partitions=4, forget_after_s=2).run(main)
+
+
+def test_a_node_warns_if_one_of_two_clocks_takes_the_time_back(caplog):
+    async def main(sim):
+        await trio.sleep(5)
+        await jump(sim, {1}, -SKEW_S)
+        await jump(sim, {1}, SKEW_S)
+        assert "time has moved back" not in caplog.text
+        await jump(sim, {1}, -60)
+        await jump(sim, {1}, 60)
+        assert "time has moved back" in caplog.text
+
+    Simulation(nodes=2, partitions=4).run(main)
 
 
 async def scanned(seats, **options):
