@@ -23,6 +23,10 @@ STAMP_AHEAD_MS_MAX = 30_000
 """Maximum difference between two nodes' times. Each may be 15 s from the cluster's median."""
 CHECKED_SIBLINGS_MAX = 8
 """Maximum number of siblings for which a replica runs `has_expiry_raced` after a merge."""
+RACED_TERMS = (
+    "siblings that merge by field have different X-Riak-Index headers, so the merged value"
+    " may have an outdated one: check its headers, and write the key again if they are wrong"
+)
 
 
 def has_restore_raced(record: Record) -> bool:
@@ -192,13 +196,17 @@ def _has_missed_expiry(
 
 
 def _has_outlived_write(siblings: Sequence[Sibling], now_ms: int) -> bool:
-    """Return whether an edit's older expiry time keeps an object alive beyond a write's TTL."""
-    ended = [s for s in siblings if s.value is not None and not s.is_value_at(now_ms)]
-    edits = [s for s in siblings if ended and s.is_value_at(now_ms) and s.is_edit]
+    """Return whether an edit's older expiry time keeps an object alive beyond a write's TTL.
+
+    The result does not wait for that TTL to end, because an update may merge the two first.
+    """
+    writes = [s for s in siblings if s.value is not None and s.expires_ms and not s.is_edit]
+    edits = [s for s in siblings if writes and s.is_value_at(now_ms) and s.is_edit]
     return any(
-        ttl_set_at(edit) < write.timestamp and not write.is_edit
+        ttl_set_at(edit) < write.timestamp
+        and (write.expires_ms <= now_ms or edit.is_value_at(write.expires_ms + CLOCK_LAG_MS_MAX))
         for edit in edits
-        for write in ended
+        for write in writes
     )
 
 

@@ -303,6 +303,24 @@ async def test_readers_warn_if_an_edit_by_field_outlives_a_write(sim, eu, us, is
     assert await warns(near, "k", caplog) == is_raced
 
 
+@pytest.mark.parametrize(("old_ttl", "new_ttl"), [(None, 100), (1000, 100), (100, 100), (50, 100)])
+@in_two_regions
+async def test_a_shorter_ttl_is_reported_before_an_update_hides_it(
+    sim, eu, us, old_ttl, new_ttl, caplog
+):
+    near, far = objects(eu, "b"), objects(us, "b")
+    await near.overwrite("k", {"a": 1}, ttl=old_ttl)
+    await caught_up(sim)
+    sim.cut("us")
+    await near.update("k", lambda value: value | {"b": 1}, ttl=new_ttl)
+    await far.update("k", lambda value: value | {"c": 1})
+    sim.heal()
+    await caught_up(sim)
+    await near.update("k", dict)
+    await trio.sleep(new_ttl + 1)
+    assert (NODE_WARNING in caplog.text) == (await near.get("k")).exists
+
+
 def test_readers_warn_once_about_each_of_a_limited_number_of_keys(caplog):
     undone_deletes._logged.clear()
     for number in range(4 * undone_deletes.KEYS_MAX):

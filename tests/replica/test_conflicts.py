@@ -14,7 +14,7 @@ def record_of(*values: bytes | None, **fields: bytes) -> Record:
 
 
 def test_a_key_counts_until_its_values_are_merged():
-    conflicts = Conflicts()
+    conflicts = Conflicts(lambda: 0)
     conflicts.note(b"k", record_of(b"a", b"b", None))
     assert conflicts.values == {b"k": 2}
     conflicts.note(b"k", record_of(b"c"))
@@ -22,7 +22,7 @@ def test_a_key_counts_until_its_values_are_merged():
 
 
 def test_counters_are_no_conflicts_and_the_number_of_keys_is_bounded():
-    conflicts = Conflicts()
+    conflicts = Conflicts(lambda: 0)
     conflicts.note(b"k", record_of(b"a", b"b", type=b"counter"))
     assert not conflicts.values
     for number in range(KEYS_MAX + 1):

@@ -7,6 +7,11 @@ from functools import lru_cache
 from dynamo_py.client.problems.degraded import INTERVAL_S, LINES_MAX
 from dynamo_py.runtime.observability.log import get_logger
 
+SHARED_LANE = (
+    "a write is retried after a pause and a new connection, and may be applied twice if this"
+    " process was restored from a memory image: in that case, open the store after the restore"
+)
+
 log = get_logger("dynamo_py.client.problems.races")
 
 

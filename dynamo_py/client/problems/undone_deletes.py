@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from dynamo_py.causality import Record, Sibling
 from dynamo_py.causality.data_types import data_type_of, merged_state
-from dynamo_py.causality.races import has_expiry_raced, has_restore_raced, has_stamp_ahead
+from dynamo_py.causality.races import (
+    RACED_TERMS,
+    has_expiry_raced,
+    has_restore_raced,
+    has_stamp_ahead,
+)
 from dynamo_py.causality.resets import merged_resets
 from dynamo_py.causality.visibility import live_values
 from dynamo_py.causality.write_ids import CHANGE
@@ -25,10 +30,6 @@ RACED_EXPIRY = (
 STAMP_AHEAD = (
     "a key's expiry time was set by a clock that was ahead, and may have overridden a later call:"
     " check its ttl, and call expire again if it is wrong"
-)
-RACED_TERMS = (
-    "siblings that merge by field have different X-Riak-Index headers, so the merged value"
-    " may have an outdated one: check its headers, and write the key again if they are wrong"
 )
 _MESSAGES = {"expiry": RACED_EXPIRY, "clock": STAMP_AHEAD, "terms": RACED_TERMS}
 

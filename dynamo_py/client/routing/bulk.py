@@ -118,6 +118,8 @@ async def _send(
     for value, stored in zip(values, reply.stored, strict=True):
         if stored is not None:
             outcomes.append(stored)
+            if stored.is_retried:
+                requests.writes.note_retry_by_node(value.key, started_s)
         else:
             failure = next(failures)
             outcomes.append(failed(value, failure, is_final=not failure.retryable))

@@ -10,7 +10,7 @@ import math
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 
-from dynamo_py.client.problems.races import log_race, log_repeated_change
+from dynamo_py.client.problems.races import SHARED_LANE, log_race, log_repeated_change
 from dynamo_py.client.routing.attempts import (
     are_final,
     as_attempt,
@@ -69,10 +69,6 @@ SLOW_LINK_S = Patience(600)
 a copy of the records to that link's queue with each attempt."""
 PROBE = ReportProblems([])
 """A request without any effect. Unlike the ring, its reply is small enough for any link."""
-SHARED_LANE = (
-    "a write is retried after a pause and a new connection, and may be applied twice if this"
-    " process was restored from a memory image: in that case, open the store after the restore"
-)
 LATE_ATTEMPT = (
     "an attempt of a write with a long timeout got no reply, and can bring the key back if it"
     " arrives after the key was deleted and purged: keep timeouts below the nodes' forget_after_s,"
@@ -268,7 +264,7 @@ class Retrier:
         if not key:
             return True
         bucket = key.partition(SEPARATOR)[0].decode(errors="replace")
-        if self._session.writes.lanes.may_be_shared(address, started):
+        if self._session.writes.lanes.may_be_shared(started, address):
             log_race(SHARED_LANE, "put", bucket, self._monotonic())
         if timeout_s > FORGET_AFTER_S:  # Nodes drop an attempt only once its timeout has passed.
             log_race(LATE_ATTEMPT, "put", bucket, self._monotonic())

@@ -4,7 +4,8 @@
 siblings. Many siblings usually mean that clients write without passing a context, and that their
 puts will eventually be rejected. The metrics count every such put. The log mentions each key at
 most once an hour, and only a limited number of keys per hour. `GrowthWarnings` does the same for
-maps that have grown because many actors have changed their counters.
+maps that have grown because many actors have changed their counters, and `TermWarnings` for
+siblings with different index headers.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from dynamo_py.causality.data_types import data_type_of
-from dynamo_py.causality.siblings import Record
+from dynamo_py.causality.races import RACED_TERMS
+from dynamo_py.causality.siblings import TIMES_FIELD, Record, Sibling
 from dynamo_py.config import SIBLINGS_BYTES_MAX, SIBLINGS_MAX
 from dynamo_py.runtime.observability.log import get_logger
 from dynamo_py.runtime.observability.printable import printable
@@ -20,6 +22,7 @@ from dynamo_py.runtime.observability.rankings import drop_lower_half
 from dynamo_py.storage.replica.changes import RecordChange
 from dynamo_py.storage.replica.data_types import REWRITE, STATE_BYTES_MAX
 from dynamo_py.wire.keys import SEPARATOR, SHORT_KEY_BYTES_MAX, short_key
+from dynamo_py.wire.terms import HEADER_INDEX
 
 WARNING_INTERVAL_MS = 3_600_000
 """Minimum time between two warnings about the same key."""
@@ -42,7 +45,8 @@ log = get_logger("dynamo_py.replica.conflicts")
 class Conflicts:
     """The keys that this node has stored with more than one value since it started."""
 
-    def __init__(self) -> None:
+    def __init__(self, wall_ms: Callable[[], int]) -> None:
+        self._term_warnings = TermWarnings(wall_ms)
         self.values: dict[bytes, int] = {}
         """The number of values of each key."""
 
@@ -52,6 +56,7 @@ class Conflicts:
             record = change.record
             if record is not None and len(record.siblings) > 1:
                 self.note(change.key, record)
+                self._term_warnings.check(change.key, record)
                 if (size := len(change.after or b"")) > OVERSIZED_BYTES:
                     log.warning(
                         "oversized key: merge its siblings", key=shown_key(change.key), bytes=size
@@ -173,6 +178,26 @@ class ExpiryWarnings(_KeyWarnings):
                 " or expire too early or too late: check its value and its ttl",
                 key=shown_key(key),
             )
+
+
+class TermWarnings(_KeyWarnings):
+    """Logs the keys whose index headers may merge wrongly, which an index query would not show."""
+
+    def check(self, key: bytes, record: Record) -> None:
+        """Log a rate-limited warning if ``record`` merges by field, and its headers differ."""
+        values = [each for each in record.siblings if each.value is not None]
+        is_by_field = any(TIMES_FIELD in each.value_fields for each in values)
+        if is_by_field and have_different_terms(values) and self._count(key):
+            log.warning(RACED_TERMS, key=shown_key(key))
+
+
+def have_different_terms(siblings: Iterable[Sibling]) -> bool:
+    """Return whether ``siblings`` differ in their ``X-Riak-Index-…`` headers."""
+    headers = {
+        frozenset(item for item in each.value_fields.items() if item[0].startswith(HEADER_INDEX))
+        for each in siblings
+    }
+    return len(headers) > 1
 
 
 def shown_key(key: bytes) -> str:

@@ -165,7 +165,7 @@ class Replica:
         self.hints: Hints = Hints(
             store, wall_ms=wall_ms, bytes_max=hint_bytes_max, on_dropped=self.records.record_loss
         )
-        self.conflicts = Conflicts()
+        self.conflicts = Conflicts(wall_ms)
         self.bucket_sizes = BucketMeter(store)
         self.occupancy = Occupancy(is_empty=store.is_empty(Space.RECORDS))
 

@@ -75,7 +75,7 @@ def test_an_update_warns_if_it_drops_the_index_term_of_a_sibling(node, ask, reso
 
 
 @pytest.mark.parametrize("city", ["oslo", "rome", None])
-def test_a_get_warns_if_it_merges_siblings_with_different_terms(
+def test_a_node_and_a_get_warn_of_merging_siblings_with_different_terms(
     node, ask, city, caplog, monkeypatch
 ):
     monkeypatch.setattr("dynamo_py.client.problems.undone_deletes._logged", {})
@@ -86,6 +86,8 @@ def test_a_get_warns_if_it_merges_siblings_with_different_terms(
     moved = {"Content-Type": "application/json"} | ({"X-Riak-Index-city_bin": city} if city else {})
     ask("PUT", key, json.dumps({"city": city, "n": 0}).encode(), **moved, **read)
     ask("PUT", key, b'{"city":"oslo","n":1}', **HEADERS, **read)
+    assert ("different X-Riak-Index headers" in caplog.text) == (city != "oslo")
+    caplog.clear()
     assert json.loads(ask("GET", key)[1]) == {"city": city, "n": 1}
     assert ("different X-Riak-Index headers" in caplog.text) == (city != "oslo")
 

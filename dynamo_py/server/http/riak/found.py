@@ -7,7 +7,7 @@ fields that the client has read, from which a later write can tell which of them
 from __future__ import annotations
 
 from binascii import b2a_base64
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 
 import mmh3
@@ -30,7 +30,7 @@ from dynamo_py.server.http.protocol.exchange import TEXT, HttpRequest, HttpRespo
 from dynamo_py.server.http.protocol.responses import GZIP_TAG, clean, http_date, weights_in
 from dynamo_py.server.http.riak import dates, fields
 from dynamo_py.server.http.riak.conditions import has_conditions, refusal
-from dynamo_py.storage.replica.conflicts import shown_key
+from dynamo_py.storage.replica.conflicts import have_different_terms, shown_key
 from dynamo_py.wire.client.buckets import BucketProperties
 from dynamo_py.wire.client.values import Fetched
 
@@ -95,7 +95,7 @@ class RiakObject:
         count_before_merge = len(siblings)
         if properties.resolver == BY_FIELD:
             unmerged, siblings = siblings, merged_by_field(siblings)
-            if len(siblings) < len(unmerged) and _have_different_terms(unmerged):
+            if len(siblings) < len(unmerged) and have_different_terms(unmerged):
                 self.suspect_kind = self.suspect_kind or "terms"
             self.vclock = _with_small_baseline(self.context, record, siblings)
         self.validator_s = 0
@@ -197,15 +197,6 @@ def _with_small_baseline(context: bytes, record: Record, merged: tuple[Sibling, 
     baseline = baseline_of(record, merged, digests_of)
     extended = context if baseline is None else with_baseline(context, baseline)
     return extended if len(extended) <= VCLOCK_BYTES_MAX else context
-
-
-def _have_different_terms(siblings: Sequence[Sibling]) -> bool:
-    """Return whether ``siblings`` differ in their ``X-Riak-Index-…`` headers."""
-    headers = {
-        frozenset(item for item in each.value_fields.items() if item[0].startswith(fields.INDEX))
-        for each in siblings
-    }
-    return len(headers) > 1
 
 
 def found_in(key: bytes, reply: Fetched, properties: BucketProperties) -> RiakObject:
