@@ -153,13 +153,12 @@ class ClusterClock:
         self._read_own(now_s)  # The machine may have been suspended since the last message.
         return int(now_s * 1000 + self._latest_ms)
 
-    def lag_ms(self, node: bytes) -> int | None:
-        """Return how far the cluster time of ``node`` may be behind, or None without a reading."""
+    def lag_ms(self, node: bytes) -> int:
+        """Return how far the cluster time of ``node`` is known to be behind this node's."""
         if (readings := self._others.get(node)) is None:
-            return None
+            return 0
         lag_ms = int(self._earliest_ms - readings.earliest_ms)
-        # Either clock may be `TOLERATED_MS` from the median. Beyond that, its node corrects it.
-        return lag_ms if 0 < lag_ms <= 2 * TOLERATED_MS else 0
+        return lag_ms if 0 < lag_ms <= TOLERATED_MS else 0  # A node corrects a larger lag itself.
 
     def on_view(self, view: ClusterView) -> None:
         """Learn which members share a machine, and discard the clocks of removed nodes."""

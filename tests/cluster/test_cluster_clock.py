@@ -254,8 +254,8 @@ def test_only_a_step_back_of_the_median_causes_a_warning(member, wrong, warnings
     assert caplog.text.count("time has moved back") == warnings
 
 
-@pytest.mark.parametrize(("ahead_ms", "lag_ms"), [(5000, 0), (-5000, 5000), (-HOUR_MS, 0)])
+@pytest.mark.parametrize(("ahead_ms", "lag_ms"), [(5000, 0), (-5000, 5000), (-25_000, 0)])
 def test_a_lag_counts_unless_its_node_corrects_it(member, ahead_ms, lag_ms):
     member.hear(a=0, b=ahead_ms)
     assert member.clock.lag_ms(b"b") == lag_ms
-    assert member.clock.lag_ms(b"unheard") is None
+    assert member.clock.lag_ms(b"unheard") == 0

@@ -165,7 +165,7 @@ async def is_in(snapshot):
     return (await snapshot.bucket(SEATS).get(KEY)).exists
 
 
-@pytest.mark.parametrize("wrong_s", [0, -3600])
+@pytest.mark.parametrize("wrong_s", [0, -25, -3600])
 def test_a_node_that_is_down_does_not_delay_the_expiry_in_a_snapshot(wrong_s):
     async def main(sim):
         seats = await seats_with_index(sim)

@@ -120,7 +120,7 @@ class CutCoordinator:
         get_all: GetAll,
         lag_s: Callable[[], float],
         clock: Clock,
-        clock_lag_ms: Callable[[bytes], int | None],
+        clock_lag_ms: Callable[[bytes], int],
         random: Random,
     ) -> None:
         self._peers = peers
@@ -307,25 +307,17 @@ class CutCoordinator:
         if order.is_exact:
             ready = {node: status for node, status in ready.items() if status.can_settle}
         _check_majorities(view, ready)
-        time_ms = self._slowest_ms(view, ready) if order.is_exact else self._clock.wall_ms()
+        time_ms = self._clock.wall_ms()
+        if order.is_exact:
+            # A value counts as expired only if it has expired on all nodes, because a slower
+            # coordinator could still renew it. A node corrects a lag of more than `TOLERATED_MS`.
+            times_ms = [status.now_ms for status in ready.values()]
+            left_out = view.local_nodes.keys() - ready.keys() if has_strong_keys else ()
+            times_ms += [time_ms - lag_ms for lag_ms in map(self._clock_lag_ms, left_out) if lag_ms]
+            time_ms = max(time_ms - TOLERATED_MS, min(times_ms))
         # The latest time in any node's change log. Each node promises to log later changes after
         # it.
         return CutId(nonce, time_ms, max(status.log_time for status in ready.values())), ready
-
-    def _slowest_ms(self, view: ClusterView, ready: _Replies) -> int:
-        """Return the time of the region's slowest node, even if that node is not in the cut.
-
-        A value counts as expired only if it has expired on all nodes, because a slower coordinator
-        could still renew it.
-        """
-        now_ms = self._clock.wall_ms()
-        times_ms = [status.now_ms for status in ready.values()]
-        for node in view.local_nodes.keys() - ready.keys() - {view.me}:
-            if (lag_ms := self._clock_lag_ms(node)) is not None:
-                times_ms.append(now_ms - lag_ms)
-            elif view.is_up(node):
-                times_ms.append(now_ms - TOLERATED_MS)
-        return max(now_ms - TOLERATED_MS, min(times_ms))  # A node corrects a larger lag itself.
 
     async def _settle(
         self, view: ClusterView, cut: CutId, order: _CutOrder, confirmed: _Replies
