@@ -5,10 +5,11 @@ A record does not keep enough history to resolve these races, so readers and nod
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import permutations
 
-from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
+from dynamo_py.causality.attempts import ATTEMPTS_MAX, TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.data_types import data_type_of, decode_state
 from dynamo_py.causality.field_times import times_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
@@ -58,6 +59,33 @@ def has_restore_raced(record: Record) -> bool:
     )
 
 
+def has_missed_replacement(one: Record, other: Record) -> bool:
+    """Return whether an update in ``one`` may have missed a delete or overwrite in ``other``.
+
+    Readers see a delete's tombstone only until the key is written again, so a merge checks this.
+    """
+    updates = [s for s in one.siblings if _is_update(s) and not other.has_write(s.write_id)]
+    if not (updates and one.superseded):  # An update that has created the key revives nothing.
+        return False
+    seen = one.write_ids().difference(s.write_id for s in one.siblings)
+    tombstones = [s.attempt for s in other.siblings if s.value is None]
+    missed = [each for each in other.superseded if each[TIMESTAMP_BYTES:] not in seen]
+    if len(missed) == ATTEMPTS_MAX and missed[0] > one.superseded[0]:
+        # The other side has forgotten some writes. A common origin rules a replacement out.
+        origins = set().union(*(s.expiry_origin.write_ids for s in other.siblings))
+        return any(origins.isdisjoint(s.expiry_origin.write_ids) for s in updates)
+    return any(
+        each[TIMESTAMP_BYTES:] not in seen and not one.may_have_evicted_since(timestamp_of(each))
+        for each in (*tombstones, *(each for each in missed if not each.endswith(CHANGE)))
+    )
+
+
+def _is_update(sibling: Sibling) -> bool:
+    """Return whether ``sibling`` may contain old contents that a merge would not remove."""
+    is_derived = sibling.value is not None and sibling.write_id.endswith(CHANGE)
+    return is_derived and TIMES_FIELD not in sibling.value_fields and not data_type_of(sibling)
+
+
 def has_expiry_raced(record: Record, now_ms: int, is_last_write_wins: bool = False) -> bool:
     """Return whether concurrent writes may make contents expire too early or too late."""
     siblings = record.siblings
@@ -101,15 +129,33 @@ def has_merge_raced(held: Record, incoming: Record, merged: Record, now_ms: int)
 
 def _has_missed(edit: Sibling, change: Sibling, merged: Record, now_ms: int) -> bool:
     """Return whether ``edit`` has missed the `expire` of ``change``, and may not be corrected."""
-    if edit.write_id == change.write_id or edit.expiry_stamp >= change.expiry_stamp:
-        return False
     kept = merged.sibling_of(edit.write_id)
     if kept is None or not kept.is_value_at(now_ms):
+        return False
+    if kept.expiry_stamp > change.expiry_stamp and _has_overridden(kept, change):
+        return True
+    if edit.write_id == change.write_id or edit.expiry_stamp >= change.expiry_stamp:
         return False
     if not are_versions(edit, change):  # They may still share an origin that a list has lost.
         return edit.is_edit and (edit.expiry_origin.is_partial or change.expiry_origin.is_partial)
     has_revived = 0 < change.expires_ms <= milliseconds(edit.timestamp)
     return has_revived or kept.expiry_stamp < change.expiry_stamp
+
+
+def _has_overridden(kept: Sibling, change: Sibling) -> bool:
+    """Return whether the later `expire` of ``kept`` may be wrong, had it not seen ``change``."""
+    if not (kept.expiry_stamp.is_change and are_versions(kept, change)):
+        return False
+    kept_ms, changed_ms = (each.expires_ms or math.inf for each in (kept, change))
+    kept_at_ms, changed_at_ms = (milliseconds(s.expiry_stamp.timestamp) for s in (kept, change))
+    if changed_ms <= kept_at_ms:
+        # It has extended a value that had ended. With a similar TTL, it is more likely that the
+        # replica of ``change`` has only missed the renewals in between.
+        return kept_ms - kept_at_ms > 2 * (changed_ms - changed_at_ms)
+    # It may have been meant for another of the values that ``kept`` has merged.
+    origin = kept.expiry_origin
+    is_merge = origin.merged_ids and origin.write_id != change.expiry_origin.write_id
+    return bool(is_merge) and kept_ms < changed_ms
 
 
 def has_stamp_ahead(record: Record, now_ms: int) -> bool:

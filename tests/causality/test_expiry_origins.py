@@ -291,6 +291,20 @@ def test_an_outdated_coordinator_keeps_the_origins_of_a_merge():
     assert expiry_of(merged.merge(key.after(first.merge(second), "expire"))) == key.model_ms
 
 
+@pytest.mark.parametrize("order", [(0, 1), (1, 0), (2,)])
+def test_a_merge_warns_if_the_expire_of_one_sibling_beats_never_for_another(order):
+    key = Key("")
+    first, second = key.after(EMPTY, "ttl"), key.after(EMPTY, "ttl")
+    held = key.after(first.merge(second), "keep")
+    kept = key.after(first, "never")
+    renewed = with_new_expiry(second, timestamp_at(key.now_ms + 1), 2**50, key.now_ms)
+    has_warned = False
+    for incoming in [(kept, renewed, kept.merge(renewed))[place] for place in order]:
+        has_warned |= has_merge_raced(held, incoming, held.merge(incoming), key.now_ms)
+        held = held.merge(incoming)
+    assert has_warned
+
+
 def test_an_expire_does_not_reach_a_merge_with_an_unrelated_value():
     key = Key("")
     start = key.after(EMPTY, "permanent")

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dynamo_py.causality import EMPTY, HybridClock, Minter, encode_record, later, timestamp_at
 from dynamo_py.causality.data_types import Operation, encode_change, merged_state
+from dynamo_py.causality.races import has_merge_raced
 from dynamo_py.causality.siblings import IF_NOT_EXPIRED
 from dynamo_py.causality.visibility import visible_values
 from dynamo_py.causality.write_ids import CHANGE
@@ -141,7 +142,10 @@ class Split:
         replacing = {"delete", "put"} if self.kind == "siblings" else {"delete"}
         if ("edit" in a and b & replacing) or ("edit" in b and a & replacing):
             self.limits.add("survives a replacement")
-        self.records = dict.fromkeys("ab", self.records["a"].merge(self.records["b"]))
+        held, incoming = self.records.values()
+        merged = held.merge(incoming)
+        self.has_warned |= has_merge_raced(held, incoming, merged, self.now_ms)
+        self.records = dict.fromkeys("ab", merged)
         self.states = self.after_any_order(self.states, *self.calls.values())
         self.calls = dict.fromkeys("ab", ())
 

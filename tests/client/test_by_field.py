@@ -12,6 +12,7 @@ import trio
 
 from dynamo_py import UNCHANGED, ConditionFailed, InvalidRequest, PermissionDenied, SiblingsFound
 from dynamo_py.causality import decode_record, field_merge
+from dynamo_py.client.problems import races
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
 from dynamo_py.server.http.console.objects import _plain_values, dot_text
@@ -197,6 +198,21 @@ async def test_a_combination_that_the_model_rejects_stays_a_conflict(store, obje
         await save_concurrently(spans, Span(a=0, b=2))
     await spans.update("k", lambda span: span, "last_write_wins")
     assert await value_in(spans) == Span(a=0, b=2)
+
+
+@pytest.mark.parametrize("resolver", ["fields", None])
+@pytest.mark.parametrize(("index", "where"), [("a", "b"), ("a", "length"), ("length", "b")])
+@on_one_node
+async def test_a_query_of_a_computed_field_warns_if_values_merge_by_field(
+    store, objects, resolver, index, where, caplog
+):
+    races._log_once.cache_clear()
+    spans = store.bucket("spans", model=Span, resolver=resolver)
+    await spans.ensure_index(index)
+    for _ in range(2):
+        assert not [each async for each in spans.find(index, 1, where={where: 1})]
+    is_computed = "length" in (index, where)
+    assert caplog.text.count("computed field") == (is_computed and resolver == "fields")
 
 
 @dataclasses.dataclass

@@ -321,6 +321,39 @@ async def test_a_shorter_ttl_is_reported_before_an_update_hides_it(
     assert (NODE_WARNING in caplog.text) == (await near.get("k")).exists
 
 
+@pytest.mark.parametrize("kind", EDITS)
+@pytest.mark.parametrize(
+    ("ttl", "renewal", "is_raced"), [(1, 1000, True), (1, NEVER, True), (100, 1000, False)]
+)
+@in_two_regions
+async def test_a_node_warns_if_a_renewal_revives_what_an_expire_has_ended(
+    sim, eu, us, kind, ttl, renewal, is_raced, caplog
+):
+    await EDITS[kind](eu, "b", 500)
+    await caught_up(sim)
+    sim.cut("us")
+    await eu.bucket("b").expire("k", ttl)
+    await trio.sleep(10)
+    await us.bucket("b").expire("k", renewal)
+    sim.heal()
+    await caught_up(sim)
+    assert (NODE_WARNING in caplog.text) == is_raced
+
+
+@in_two_regions
+async def test_missed_renewals_of_a_sliding_session_cause_no_warning(sim, eu, us, caplog):
+    await eu.bucket("b").put("k", b"session", ttl=10)
+    await eu.bucket("b").expire("k", 10)
+    await caught_up(sim)
+    sim.cut("us")
+    for _ in range(4):
+        await trio.sleep(5)
+        assert await eu.bucket("b").expire("k", 10)
+    sim.heal()
+    await caught_up(sim)
+    assert NODE_WARNING not in caplog.text
+
+
 def test_readers_warn_once_about_each_of_a_limited_number_of_keys(caplog):
     undone_deletes._logged.clear()
     for number in range(4 * undone_deletes.KEYS_MAX):

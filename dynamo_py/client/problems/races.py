@@ -11,6 +11,10 @@ SHARED_LANE = (
     "a write is retried after a pause and a new connection, and may be applied twice if this"
     " process was restored from a memory image: in that case, open the store after the restore"
 )
+OUTDATED_COMPUTED = (
+    "a query uses a computed field, whose stored value is outdated after a merge by field, so the"
+    " matches can be wrong: query the fields from which it is computed, or use a strong bucket"
+)
 
 log = get_logger("dynamo_py.client.problems.races")
 

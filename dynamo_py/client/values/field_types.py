@@ -6,7 +6,7 @@ which sorts after ``"9.50"``, or a code, which sorts before it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 
@@ -35,6 +35,23 @@ def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
         else:
             found.append(None)
     return tuple(found)
+
+
+def has_computed_field(model: object, indexes: Iterable[str]) -> bool:
+    """Return whether any of the ``indexes`` or filters leads through a computed field."""
+    return model is not None and any(_is_computed(shape_of(model), each) for each in indexes)
+
+
+@lru_cache(maxsize=1024)
+def _is_computed(model: TypeShape, index: str) -> bool:
+    return any(
+        field.is_computed and field.stored == step
+        for name in fields_of(index)
+        for path in ((name,), *paths_of(name))
+        for depth, step in enumerate(path)
+        for owner in _at(model, path[:depth])
+        for field, _ in owner.fields
+    )
 
 
 def why_not_stored(model: object, index: str) -> str:

@@ -4,8 +4,8 @@
 siblings. Many siblings usually mean that clients write without passing a context, and that their
 puts will eventually be rejected. The metrics count every such put. The log mentions each key at
 most once an hour, and only a limited number of keys per hour. `GrowthWarnings` does the same for
-maps that have grown because many actors have changed their counters, and `TermWarnings` for
-siblings with different index headers.
+maps that have grown because many actors have changed their counters, and `MergeWarnings` for
+siblings that may merge to a wrong value.
 """
 
 from __future__ import annotations
@@ -38,6 +38,10 @@ KEYS_BYTES_MAX = 1024 * 1024
 """Total size of the tracked keys from which a further long key has the same effect."""
 OVERSIZED_BYTES = 3 * SIBLINGS_BYTES_MAX
 """Size of a record above which it is reported, because it may not fit into an ordinary frame."""
+MISSED_REPLACEMENT = (
+    "an update may have missed a concurrent delete or overwrite, so replaced contents may have"
+    " returned: check the value, or delete it and write it again"
+)
 
 log = get_logger("dynamo_py.replica.conflicts")
 
@@ -46,7 +50,7 @@ class Conflicts:
     """The keys that this node has stored with more than one value since it started."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
-        self._term_warnings = TermWarnings(wall_ms)
+        self.warnings = MergeWarnings(wall_ms)
         self.values: dict[bytes, int] = {}
         """The number of values of each key."""
 
@@ -56,7 +60,8 @@ class Conflicts:
             record = change.record
             if record is not None and len(record.siblings) > 1:
                 self.note(change.key, record)
-                self._term_warnings.check(change.key, record)
+                if _may_merge_terms(record):
+                    self.warnings.note(change.key, RACED_TERMS)
                 if (size := len(change.after or b"")) > OVERSIZED_BYTES:
                     log.warning(
                         "oversized key: merge its siblings", key=shown_key(change.key), bytes=size
@@ -180,15 +185,19 @@ class ExpiryWarnings(_KeyWarnings):
             )
 
 
-class TermWarnings(_KeyWarnings):
-    """Logs the keys whose index headers may merge wrongly, which an index query would not show."""
+class MergeWarnings(_KeyWarnings):
+    """Logs the keys whose siblings may merge to a wrong value, which readers may not notice."""
 
-    def check(self, key: bytes, record: Record) -> None:
-        """Log a rate-limited warning if ``record`` merges by field, and its headers differ."""
-        values = [each for each in record.siblings if each.value is not None]
-        is_by_field = any(TIMES_FIELD in each.value_fields for each in values)
-        if is_by_field and have_different_terms(values) and self._count(key):
-            log.warning(RACED_TERMS, key=shown_key(key))
+    def note(self, key: bytes, event: str) -> None:
+        """Log a rate-limited warning about ``key``."""
+        if self._count(key):
+            log.warning(event, key=shown_key(key))
+
+
+def _may_merge_terms(record: Record) -> bool:
+    """Return whether the values of ``record`` merge by field, and differ in their index headers."""
+    values = [each for each in record.siblings if each.value is not None]
+    return any(TIMES_FIELD in each.value_fields for each in values) and have_different_terms(values)
 
 
 def have_different_terms(siblings: Iterable[Sibling]) -> bool:

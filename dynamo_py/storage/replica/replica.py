@@ -34,7 +34,7 @@ from dynamo_py.causality import (
     has_fields,
 )
 from dynamo_py.causality.intents import TAG, has_shared_holds, is_unfinished, stored_entries
-from dynamo_py.causality.races import has_merge_raced
+from dynamo_py.causality.races import has_merge_raced, has_missed_replacement
 from dynamo_py.config import (
     HINT_BYTES_MAX,
 )
@@ -56,7 +56,7 @@ from dynamo_py.storage.engine import KeyAddress as KeyAddress
 from dynamo_py.storage.prefetch import Prefetcher
 from dynamo_py.storage.replica.bucket_sizes import BucketMeter
 from dynamo_py.storage.replica.changes import RecordChange
-from dynamo_py.storage.replica.conflicts import Conflicts
+from dynamo_py.storage.replica.conflicts import MISSED_REPLACEMENT, Conflicts
 from dynamo_py.storage.replica.hints import Hints
 from dynamo_py.storage.replica.occupancy import Occupancy
 from dynamo_py.storage.replica.roster.gate import PartitionGate
@@ -420,6 +420,10 @@ class Replica:
         has_marks = has_fields(held) or has_fields(incoming)  # Stamps and origins are fields.
         if has_marks and has_merge_raced(old, record, merged, self._wall_ms()):
             self.records.expiry_warnings.note(key)
+        if len(merged.siblings) > 1 and (
+            has_missed_replacement(old, record) or has_missed_replacement(record, old)
+        ):
+            self.conflicts.warnings.note(key, MISSED_REPLACEMENT)
         return merged, incoming if merged == record else encode_record(merged)
 
     def merge_many(self, puts: Sequence[ReplicaPut], on_commit: OnCommit) -> Sequence[RecordChange]:
