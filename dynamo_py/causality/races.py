@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from itertools import permutations
 
-from dynamo_py.causality.attempts import ATTEMPTS_MAX, TIMESTAMP_BYTES, timestamp_of
+from dynamo_py.causality.attempts import TIMESTAMP_BYTES, timestamp_of
 from dynamo_py.causality.data_types import data_type_of, decode_state
 from dynamo_py.causality.field_times import times_of
 from dynamo_py.causality.hlc import milliseconds, timestamp_at
@@ -60,24 +60,16 @@ def has_restore_raced(record: Record) -> bool:
 
 
 def has_missed_replacement(one: Record, other: Record) -> bool:
-    """Return whether an update in ``one`` may have missed a delete or overwrite in ``other``.
+    """Return whether an update in ``one`` may have missed the end of its value in ``other``.
 
-    Readers see a delete's tombstone only until the key is written again, so a merge checks this.
+    Readers see a tombstone only until the key is written again, so a merge compares the origins.
     """
-    updates = [s for s in one.siblings if _is_update(s) and not other.has_write(s.write_id)]
-    if not (updates and one.superseded):  # An update that has created the key revives nothing.
+    if not (one.superseded and other.superseded):  # A side that has replaced nothing is no risk.
         return False
-    seen = one.write_ids().difference(s.write_id for s in one.siblings)
-    tombstones = [s.attempt for s in other.siblings if s.value is None]
-    missed = [each for each in other.superseded if each[TIMESTAMP_BYTES:] not in seen]
-    if len(missed) == ATTEMPTS_MAX and missed[0] > one.superseded[0]:
-        # The other side has forgotten some writes. A common origin rules a replacement out.
-        origins = set().union(*(s.expiry_origin.write_ids for s in other.siblings))
-        return any(origins.isdisjoint(s.expiry_origin.write_ids) for s in updates)
-    return any(
-        each[TIMESTAMP_BYTES:] not in seen and not one.may_have_evicted_since(timestamp_of(each))
-        for each in (*tombstones, *(each for each in missed if not each.endswith(CHANGE)))
-    )
+    updates = [s for s in one.siblings if _is_update(s) and not other.vector.covers(s.dot)]
+    unseen = [s for s in other.siblings if updates and not one.vector.covers(s.dot)]
+    origins = [each.expiry_origin.write_ids for each in unseen]
+    return any(any(map(each.expiry_origin.write_ids.isdisjoint, origins)) for each in updates)
 
 
 def _is_update(sibling: Sibling) -> bool:
@@ -116,9 +108,10 @@ def has_merge_raced(held: Record, incoming: Record, merged: Record, now_ms: int)
     has ended early.
     """
     for one, other in ((held, incoming), (incoming, held)):
-        changes = (s for s in one.siblings if type(s) is not Sibling and s.expiry_stamp.is_change)
-        for change in changes:
-            if any(_has_missed(edit, change, merged, now_ms) for edit in other.siblings):
+        changes = [s for s in one.siblings if type(s) is not Sibling and s.expiry_stamp.is_change]
+        for edit in other.siblings if changes else ():
+            kept = merged.sibling_of(edit.write_id)
+            if kept and kept.is_value_at(now_ms) and _has_missed_any(edit, kept, changes):
                 return True
     siblings = merged.siblings
     if not 1 < len(siblings) <= CHECKED_SIBLINGS_MAX or merged == held:
@@ -127,15 +120,21 @@ def has_merge_raced(held: Record, incoming: Record, merged: Record, now_ms: int)
     return not any(map(data_type_of, siblings)) and has_expiry_raced(merged, now_ms)
 
 
-def _has_missed(edit: Sibling, change: Sibling, merged: Record, now_ms: int) -> bool:
+def _has_missed_any(edit: Sibling, kept: Sibling, changes: Sequence[Sibling]) -> bool:
+    """Return whether a merge, which has turned ``edit`` into ``kept``, mishandles an `expire`."""
+    edit_stamp, kept_stamp = edit.expiry_stamp, kept.expiry_stamp
+    for change in changes:
+        stamp = change.expiry_stamp
+        if kept_stamp.is_change and kept_stamp > stamp and _has_overridden(kept, change):
+            return True
+        is_unseen = edit_stamp < stamp and edit.write_id != change.write_id
+        if is_unseen and _has_missed(edit, kept, change):
+            return True
+    return False
+
+
+def _has_missed(edit: Sibling, kept: Sibling, change: Sibling) -> bool:
     """Return whether ``edit`` has missed the `expire` of ``change``, and may not be corrected."""
-    kept = merged.sibling_of(edit.write_id)
-    if kept is None or not kept.is_value_at(now_ms):
-        return False
-    if kept.expiry_stamp > change.expiry_stamp and _has_overridden(kept, change):
-        return True
-    if edit.write_id == change.write_id or edit.expiry_stamp >= change.expiry_stamp:
-        return False
     if not are_versions(edit, change):  # They may still share an origin that a list has lost.
         return edit.is_edit and (edit.expiry_origin.is_partial or change.expiry_origin.is_partial)
     has_revived = 0 < change.expires_ms <= milliseconds(edit.timestamp)
@@ -144,7 +143,7 @@ def _has_missed(edit: Sibling, change: Sibling, merged: Record, now_ms: int) -> 
 
 def _has_overridden(kept: Sibling, change: Sibling) -> bool:
     """Return whether the later `expire` of ``kept`` may be wrong, had it not seen ``change``."""
-    if not (kept.expiry_stamp.is_change and are_versions(kept, change)):
+    if not are_versions(kept, change):
         return False
     kept_ms, changed_ms = (each.expires_ms or math.inf for each in (kept, change))
     kept_at_ms, changed_at_ms = (milliseconds(s.expiry_stamp.timestamp) for s in (kept, change))

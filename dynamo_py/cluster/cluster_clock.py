@@ -154,7 +154,7 @@ class ClusterClock:
         return int(now_s * 1000 + self._latest_ms)
 
     def lag_ms(self, node: bytes) -> int:
-        """Return how far the cluster time of ``node`` is known to be behind this node's."""
+        """Return how far ``node`` seems to be behind, including its messages' delay, or 0."""
         if (readings := self._others.get(node)) is None:
             return 0
         lag_ms = int(self._earliest_ms - readings.earliest_ms)

@@ -312,7 +312,7 @@ class CutCoordinator:
             # A value counts as expired only if it has expired on all nodes, because a slower
             # coordinator could still renew it. A node corrects a lag of more than `TOLERATED_MS`.
             times_ms = [status.now_ms for status in ready.values()]
-            left_out = view.local_nodes.keys() - ready.keys() if has_strong_keys else ()
+            left_out = view.local_nodes.keys() - ready.keys() if order.is_all_strong else ()
             times_ms += [time_ms - lag_ms for lag_ms in map(self._clock_lag_ms, left_out) if lag_ms]
             time_ms = max(time_ms - TOLERATED_MS, min(times_ms))
         # The latest time in any node's change log. Each node promises to log later changes after

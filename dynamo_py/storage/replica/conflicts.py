@@ -39,7 +39,7 @@ KEYS_BYTES_MAX = 1024 * 1024
 OVERSIZED_BYTES = 3 * SIBLINGS_BYTES_MAX
 """Size of a record above which it is reported, because it may not fit into an ordinary frame."""
 MISSED_REPLACEMENT = (
-    "an update may have missed a concurrent delete or overwrite, so replaced contents may have"
+    "an update may have missed a concurrent delete, overwrite or expiry, so old contents may have"
     " returned: check the value, or delete it and write it again"
 )
 

@@ -420,7 +420,8 @@ class Replica:
         has_marks = has_fields(held) or has_fields(incoming)  # Stamps and origins are fields.
         if has_marks and has_merge_raced(old, record, merged, self._wall_ms()):
             self.records.expiry_warnings.note(key)
-        if len(merged.siblings) > 1 and (
+        has_origins = len(merged.siblings) > 1 and self.records.stores_marks
+        if has_origins and (
             has_missed_replacement(old, record) or has_missed_replacement(record, old)
         ):
             self.conflicts.warnings.note(key, MISSED_REPLACEMENT)
