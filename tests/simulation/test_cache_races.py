@@ -108,7 +108,9 @@ def test_a_call_that_misses_the_first_primary_warns_although_it_has_a_quorum(nam
             assert await x.call(call)
 
     Simulation(nodes=3, partitions=4).run(main)
-    assert warned() == [{"call": name, "bucket": "b"}]
+    # A retried `add` after a pause and a new connection also looks like that of a memory image.
+    calls = ["put", name] if name == "add" and down_s else [name]
+    assert warned() == [{"call": each, "bucket": "b"} for each in calls]
 
 
 @pytest.mark.parametrize("fault", [None, "pause", "crash"])
