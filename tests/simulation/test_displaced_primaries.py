@@ -243,3 +243,32 @@ def test_a_damaged_row_of_successors_is_replaced():
         assert address not in host.rows.synced
 
     Simulation(nodes=3, partitions=8).run(main)
+
+
+def test_givers_on_both_sides_of_a_split_stay_witnesses_for_a_dead_primary(monkeypatch):
+    async def main(sim):
+        key = await write_old_value(sim, U, monkeypatch)
+        await give(sim, {2: U}, EVERYONE)  # W keeps only one token.
+        await trio.sleep(60)  # A node deletes no replica soon after its start.
+        sim.crash(U)
+        heal = cut_off(sim, V, X)
+        for giver, token, successor in ((V, 0, X), (W, 1, Y)):
+            sender = sim.nodes[giver].background.sender
+            await sender._copy_token(token, sim.nodes[successor].view.me)
+            await sender._transfer_copied()
+        await wait_in_sync(sim, X, Y)
+        await trio.sleep(20)
+
+        # The two successors are never primaries together, so neither proves the other's writes.
+        table = sim.nodes[Y].view.table
+        entry = table.transferred(1, sim.nodes[Y].view.me, sim.nodes[GIVER].view.me)
+        await sim.nodes[Y].membership.state.decide([entry])
+        heal()
+        await wait_in_sync(sim, X, GIVER)
+        assert await read_on(sim, X, key) == b"old"
+        await trio.sleep(20)
+        assert not any(sim.nodes[each].trees.size(0)[0] for each in (V, W))
+
+    # With Paxos proposals, the givers would keep their replicas anyway.
+    monkeypatch.setitem(globals(), "BUCKET", "stock")
+    Simulation(nodes=6, partitions=8, is_formed=True).run(main)

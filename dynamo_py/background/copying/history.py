@@ -221,6 +221,8 @@ class PlacementHistory:
         """Return whether a new primary of these partitions, or of any, may need this witness.
 
         While a member is down, a bootstrap may never end, so a majority in sync is then enough.
+        But a majority has to answer. Otherwise, another primary may be giving its token away on the
+        other side of a split, and only the two givers could show that no write is missing.
         """
         view = self._view()
         asked = self._unreleased if partitions is None else self._unreleased & set(partitions)
@@ -230,11 +232,15 @@ class PlacementHistory:
         inquiry = HistoryInquiry(self._context, view)
         await inquiry.ask(primaries)
         are_all_up = view.local_nodes.keys() <= view.up
-        return inquiry.has_met_other_placement or any(
-            any(each.awaited for each in inquiry.witnesses[partition].values())
-            and (are_all_up or not inquiry.has_majority_in_sync(partition))
-            for partition in primaries
-        )
+
+        def is_unsettled(partition: int) -> bool:
+            witnesses = inquiry.witnesses[partition].values()
+            if len(witnesses) < majority(len(primaries[partition])):
+                return True
+            is_bootstrapping = any(each.awaited for each in witnesses)
+            return is_bootstrapping and (are_all_up or not inquiry.has_majority_in_sync(partition))
+
+        return inquiry.has_met_other_placement or any(map(is_unsettled, primaries))
 
 
 def until_silent(context: BackgroundContext, node: bytes) -> AbstractAsyncContextManager[None]:
