@@ -200,19 +200,34 @@ async def test_a_combination_that_the_model_rejects_stays_a_conflict(store, obje
     assert await value_in(spans) == Span(a=0, b=2)
 
 
-@pytest.mark.parametrize("resolver", ["fields", None])
-@pytest.mark.parametrize(("index", "where"), [("a", "b"), ("a", "length"), ("length", "b")])
+class Booking(pydantic.BaseModel):
+    span: Span
+
+
+@pytest.mark.parametrize("call", ["find", "overwrite", "update"])
+@pytest.mark.parametrize(
+    ("value", "resolver", "warnings"),
+    [
+        (Span(a=0, b=1), "fields", 1),
+        (Span(a=0, b=1), None, 0),
+        (Booking(span=Span(a=0, b=1)), "fields", 0),  # A nested object is merged as a whole.
+    ],
+)
 @on_one_node
-async def test_a_query_of_a_computed_field_warns_if_values_merge_by_field(
-    store, objects, resolver, index, where, caplog
+async def test_a_model_with_a_computed_field_warns_once_if_values_merge_by_field(
+    store, objects, call, value, resolver, warnings, caplog
 ):
     races._log_once.cache_clear()
-    spans = store.bucket("spans", model=Span, resolver=resolver)
-    await spans.ensure_index(index)
+    await store.bucket("spans", codec="json").ensure_index("a")
     for _ in range(2):
-        assert not [each async for each in spans.find(index, 1, where={where: 1})]
-    is_computed = "length" in (index, where)
-    assert caplog.text.count("computed field") == (is_computed and resolver == "fields")
+        spans = store.bucket("spans", model=type(value), resolver=resolver)
+        if call == "find":
+            assert not [each async for each in spans.find("a", 1)]
+        elif call == "overwrite":
+            await spans.overwrite("k", value)
+        else:
+            await spans.update("k", lambda _: value)
+    assert caplog.text.count("computed field") == warnings
 
 
 @dataclasses.dataclass

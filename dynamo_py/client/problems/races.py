@@ -12,8 +12,8 @@ SHARED_LANE = (
     " process was restored from a memory image: in that case, open the store after the restore"
 )
 OUTDATED_COMPUTED = (
-    "a query uses a computed field, whose stored value is outdated after a merge by field, so the"
-    " matches can be wrong: query the fields from which it is computed, or use a strong bucket"
+    "the model has a computed field, which can be outdated in indexes, HTTP and exports after a"
+    " merge by field: use the fields from which it is computed, or a strong bucket"
 )
 
 log = get_logger("dynamo_py.client.problems.races")

@@ -6,7 +6,7 @@ which sorts after ``"9.50"``, or a code, which sorts before it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 
@@ -37,21 +37,14 @@ def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
     return tuple(found)
 
 
-def has_computed_field(model: object, indexes: Iterable[str]) -> bool:
-    """Return whether any of the ``indexes`` or filters leads through a computed field."""
-    return model is not None and any(_is_computed(shape_of(model), each) for each in indexes)
+def has_computed_field(model: object) -> bool:
+    """Return whether ``model`` has a computed field at its top level."""
+    return model is not None and _has_computed_field(shape_of(model))
 
 
 @lru_cache(maxsize=1024)
-def _is_computed(model: TypeShape, index: str) -> bool:
-    return any(
-        field.is_computed and field.stored == step
-        for name in fields_of(index)
-        for path in ((name,), *paths_of(name))
-        for depth, step in enumerate(path)
-        for owner in _at(model, path[:depth])
-        for field, _ in owner.fields
-    )
+def _has_computed_field(model: TypeShape) -> bool:
+    return any(field.is_computed for owner in _at(model, ()) for field, _ in owner.fields)
 
 
 def why_not_stored(model: object, index: str) -> str:
