@@ -42,6 +42,10 @@ MISSED_REPLACEMENT = (
     "an update may have missed a concurrent delete, overwrite or expiry, so old contents may have"
     " returned: check the value, or delete it and write it again"
 )
+MISSED_EXPIRY = (
+    "a key had concurrent writes with different expiry times, so it may lack a change, or expire"
+    " too early or too late: check its value and its ttl"
+)
 
 log = get_logger("dynamo_py.replica.conflicts")
 
@@ -170,19 +174,6 @@ class GrowthWarnings(_KeyWarnings):
     def metrics(self) -> dict[str, float]:
         """Return the counter, keyed by metric name."""
         return {"writes_of_overgrown_maps_total": self.warned}
-
-
-class ExpiryWarnings(_KeyWarnings):
-    """Logs the keys whose merged versions disagree about the expiry time."""
-
-    def note(self, key: bytes) -> None:
-        """Log a rate-limited warning about ``key``, because its readers may not notice."""
-        if self._count(key):
-            log.warning(
-                "a key had concurrent writes with different expiry times, so it may lack a change,"
-                " or expire too early or too late: check its value and its ttl",
-                key=shown_key(key),
-            )
 
 
 class MergeWarnings(_KeyWarnings):

@@ -56,7 +56,7 @@ from dynamo_py.storage.engine import KeyAddress as KeyAddress
 from dynamo_py.storage.prefetch import Prefetcher
 from dynamo_py.storage.replica.bucket_sizes import BucketMeter
 from dynamo_py.storage.replica.changes import RecordChange
-from dynamo_py.storage.replica.conflicts import MISSED_REPLACEMENT, Conflicts
+from dynamo_py.storage.replica.conflicts import MISSED_EXPIRY, MISSED_REPLACEMENT, Conflicts
 from dynamo_py.storage.replica.hints import Hints
 from dynamo_py.storage.replica.occupancy import Occupancy
 from dynamo_py.storage.replica.roster.gate import PartitionGate
@@ -419,7 +419,7 @@ class Replica:
         merged = old.merge(record)
         has_marks = has_fields(held) or has_fields(incoming)  # Stamps and origins are fields.
         if has_marks and has_merge_raced(old, record, merged, self._wall_ms()):
-            self.records.expiry_warnings.note(key)
+            self.records.expiry_warnings.note(key, MISSED_EXPIRY)
         has_origins = len(merged.siblings) > 1 and self.records.stores_marks
         if has_origins and (
             has_missed_replacement(old, record) or has_missed_replacement(record, old)

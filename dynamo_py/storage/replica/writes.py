@@ -67,7 +67,12 @@ from dynamo_py.errors import (
 )
 from dynamo_py.runtime.subscribers import Subscribers
 from dynamo_py.storage.replica.actors import TypeActors
-from dynamo_py.storage.replica.conflicts import ExpiryWarnings, GrowthWarnings, SiblingWarnings
+from dynamo_py.storage.replica.conflicts import (
+    MISSED_EXPIRY,
+    GrowthWarnings,
+    MergeWarnings,
+    SiblingWarnings,
+)
 from dynamo_py.storage.replica.data_types import (
     TypeDraft,
     amount_of,
@@ -235,7 +240,7 @@ class RecordMaker:
         self.actors = TypeActors(minter)
         self.sibling_warnings = SiblingWarnings(wall_ms)
         self.growth_warnings = GrowthWarnings(wall_ms)
-        self.expiry_warnings = ExpiryWarnings(wall_ms)
+        self.expiry_warnings = MergeWarnings(wall_ms)
         self.is_alone = False
         """Whether this node has been the only member since the process started. If so, metadata
         that only guards against older records is trimmed during each write. A short-lived process
@@ -590,7 +595,7 @@ class RecordMaker:
             last = msgspec.structs.replace(last, has_default_ttl=False)
         record, sibling = self._updated(key, held, context, _with_value_of(draft, last), resets)
         if draft.hides_expiry_race:
-            self.expiry_warnings.note(key)
+            self.expiry_warnings.note(key, MISSED_EXPIRY)
         if draft.is_overgrown:
             self.growth_warnings.note(key, len(sibling.value or b""))
         if earlier:
