@@ -8,8 +8,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from backups import avoid_threads, back_up, restore
 from dynamo_py import InvalidRequest, Overloaded
 from dynamo_py.background.upkeep.actor_handover import AGE_MS_MAX
+from dynamo_py.backup.places import Folder
 from dynamo_py.causality import decode_record
 from dynamo_py.causality.data_types import merged_state
 from dynamo_py.client.bucket import Store
@@ -202,6 +204,36 @@ def test_a_restored_cluster_can_be_merged_with_its_abandoned_history(evidence, t
         await start(sim, other)
         assert await totals(sim) == {112}
 
+    simulate(main)
+
+
+@pytest.mark.parametrize(
+    ("added", "is_replacing", "total"), [(0, False, 12), (100, False, 102), (100, True, 12)]
+)
+def test_a_restored_cluster_that_reuses_its_actors_can_restore_a_newer_backup(
+    added, is_replacing, total, tmp_path, monkeypatch
+):
+    async def main(sim):
+        writer, _ = await prepare(sim)
+        for k in (1, 2, 3):
+            await stop(sim, k)
+        snapshots = {k: sim.host(k).disk.snapshot() for k in (1, 2, 3)}
+        await start(sim, 1, 2, 3)
+        actor = await add_on(sim, writer, 10)
+        await back_up(place, sim.store)
+        for k, snapshot in snapshots.items():
+            await stop(sim, k)
+            sim.host(k).disk.roll_back(snapshot)
+        await start(sim, 1, 2, 3)
+        if added:
+            assert await add_on(sim, writer, added) == actor
+        await restore(place, sim.store, replaces=is_replacing)
+        assert await totals(sim) == {total}
+        await add_on(sim, writer, 1000)
+        assert await totals(sim) == {total + 1000}
+
+    avoid_threads(monkeypatch)
+    place = Folder(tmp_path / "chain")
     simulate(main)
 
 
