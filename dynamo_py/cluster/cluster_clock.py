@@ -36,7 +36,7 @@ ignores the readings that are behind by no more than that silence.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -131,6 +131,8 @@ class ClusterClock:
         """The earlier median, against which expiry times are checked."""
         self._latest_ms = 0.0
         """The later median, from which expiry times are computed."""
+        self._lead_ms = 0
+        """How far this node's uncorrected clock is ahead of the earlier median."""
         self._heard_s: float | None = None
         """The monotonic time of the latest message."""
         self._silence = (0.0, 0.0)
@@ -153,12 +155,19 @@ class ClusterClock:
         self._read_own(now_s)  # The machine may have been suspended since the last message.
         return int(now_s * 1000 + self._latest_ms)
 
-    def lag_ms(self, node: bytes) -> int:
-        """Return how far ``node`` seems to be behind, including its messages' delay, or 0."""
-        if (readings := self._others.get(node)) is None:
-            return 0
-        lag_ms = int(self._earliest_ms - readings.earliest_ms)
-        return lag_ms if 0 < lag_ms <= TOLERATED_MS else 0  # A node corrects a larger lag itself.
+    def slowest_ms(self, reported_ms: Iterable[int], silent: Iterable[bytes]) -> int:
+        """Return the earliest time by which a node may judge expiry.
+
+        Some nodes have reported their times. Gossip gives the times of the ``silent`` nodes, so the
+        delay of their messages counts as a lag.
+        """
+        now_ms = self.wall_ms()
+        # A node corrects a larger lag itself. It compares with the median, and not with this clock.
+        lag_ms_max = TOLERATED_MS + self._lead_ms
+        known = (self._others[node] for node in silent if node in self._others)
+        lags_ms = (int(self._earliest_ms - each.earliest_ms) for each in known)
+        guessed_ms = [now_ms - lag_ms for lag_ms in lags_ms if 0 < lag_ms <= lag_ms_max]
+        return max(now_ms - lag_ms_max, min([*reported_ms, *guessed_ms]))
 
     def on_view(self, view: ClusterView) -> None:
         """Learn which members share a machine, and discard the clocks of removed nodes."""
@@ -251,12 +260,14 @@ class ClusterClock:
         # This runs for every gossip message, and clocks that all agree need no vote.
         if all(low_ms <= each.earliest_ms and each.latest_ms <= high_ms for each in clocks):
             self._set_time(self._own_ms, self._own_ms)
+            self._lead_ms = 0
             return self._own_ms
         machines = [self._machines.get(node, node) for node in self._others]
         votes = vote_shares([self._own_machine, *machines])
         earliest_ms, _ = _medians([readings.earliest_ms for readings in clocks], votes)
         correct_ms, latest_ms = _medians([readings.latest_ms for readings in clocks], votes)
         self._set_time(self._own_if_close(earliest_ms), self._own_if_close(latest_ms))
+        self._lead_ms = max(0, int(self._earliest_ms - earliest_ms))
         # Use the later readings, so that the clock of a machine that was suspended is not reported
         # as wrong.
         return correct_ms

@@ -257,5 +257,14 @@ def test_only_a_step_back_of_the_median_causes_a_warning(member, wrong, warnings
 @pytest.mark.parametrize(("ahead_ms", "lag_ms"), [(5000, 0), (-5000, 5000), (-25_000, 0)])
 def test_a_lag_counts_unless_its_node_corrects_it(member, ahead_ms, lag_ms):
     member.hear(a=0, b=ahead_ms)
-    assert member.clock.lag_ms(b"b") == lag_ms
-    assert member.clock.lag_ms(b"unheard") == 0
+    now_ms = member.clock.wall_ms()
+    assert member.clock.slowest_ms([now_ms], [b"b"]) == now_ms - lag_ms
+    assert member.clock.slowest_ms([now_ms], [b"unheard"]) == now_ms
+
+
+@pytest.mark.parametrize(("behind_ms", "lag_ms"), [(22_000, 22_000), (24_000, 0)])
+def test_a_node_corrects_its_lag_behind_the_median(member, behind_ms, lag_ms):
+    member.hear(a=-8000, b=-behind_ms)
+    now_ms = member.clock.wall_ms()
+    assert member.clock.slowest_ms([now_ms], [b"b"]) == now_ms - lag_ms
+    assert member.clock.slowest_ms([now_ms - behind_ms], []) == now_ms - min(behind_ms, 23_000)

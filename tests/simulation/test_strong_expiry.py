@@ -140,19 +140,26 @@ def test_a_listing_shows_a_value_that_has_expired_only_on_its_own_node(is_missin
 
 
 @pytest.mark.parametrize("is_left_out", [False, True])
-@pytest.mark.parametrize("slow", [1, 2, 3])
-def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(slow, is_left_out):
+@pytest.mark.parametrize(
+    ("slow", "others", "fast_s"), [(1, [], 0), (2, [], 0), (3, [], 0), (1, ["b"], 0), (1, [], 10)]
+)
+def test_a_slow_clock_does_not_hide_a_renewed_value_from_a_snapshot(
+    slow, others, fast_s, is_left_out
+):
     async def main(sim):
         seats, view = await seats_with_index(sim), sim.nodes[slow].view
         routes = {key: view.route(view.partition_of(routing_key(SEATS, key))) for key in "abcdefgh"}
         key = next(key for key, route in routes.items() if route.primaries[0] == view.me)
         hold = await seats.put(key, HOLD, ttl=TTL_S)
         await jump(sim, {slow}, -SKEW_S)
+        if fast_s:
+            sim.host(2).clock.jump(fast_s)
+            sim.network.block([("reader", "n1"), ("reader", "n3")])
         await trio.sleep(TTL_S + 2)
         if is_left_out:
             sim.slow(slow, delay_s=1)
             sim.network.block([("reader", f"n{slow}")])
-        async with sim.client("reader") as reader, reader.snapshot(SEATS) as snapshot:
+        async with sim.client("reader") as reader, reader.snapshot(SEATS, *others) as snapshot:
             sim.heal()
             await seats.put(key, "sold", context=hold)
             await trio.sleep(SKEW_S)

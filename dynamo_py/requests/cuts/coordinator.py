@@ -21,7 +21,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from dynamo_py.cluster.cluster_clock import TOLERATED_MS
+from dynamo_py.cluster.cluster_clock import ClusterClock
 from dynamo_py.cluster.view import ClusterView, Placement
 from dynamo_py.errors import (
     DynamoError,
@@ -49,7 +49,6 @@ from dynamo_py.requests.cuts.settling import CutSettlement
 from dynamo_py.requests.cuts.sharing import SnapshotQueue
 from dynamo_py.requests.feed.rounds import ROUND_SHARE, Rounds
 from dynamo_py.runtime.callbacks import ignore
-from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.loop.phases import LAG_S
 from dynamo_py.wire.bitmaps import bitmap_of, decode_bitmap, in_at_least, lowest_of
 from dynamo_py.wire.client.buckets import STRONG_KEYS, is_strong
@@ -119,8 +118,7 @@ class CutCoordinator:
         *,
         get_all: GetAll,
         lag_s: Callable[[], float],
-        clock: Clock,
-        clock_lag_ms: Callable[[bytes], int],
+        clock: ClusterClock,
         random: Random,
     ) -> None:
         self._peers = peers
@@ -128,7 +126,6 @@ class CutCoordinator:
         self._get_all = get_all
         self._lag_s = lag_s
         self._clock = clock
-        self._clock_lag_ms = clock_lag_ms
         self._random = random
         self._queue = SnapshotQueue(self, gate)
         self.handlers: dict[type[Message], Callable[..., Awaitable[Message]]] = {
@@ -310,11 +307,9 @@ class CutCoordinator:
         time_ms = self._clock.wall_ms()
         if order.is_exact:
             # A value counts as expired only if it has expired on all nodes, because a slower
-            # coordinator could still renew it. A node corrects a lag of more than `TOLERATED_MS`.
-            times_ms = [status.now_ms for status in ready.values()]
-            left_out = view.local_nodes.keys() - ready.keys() if order.is_all_strong else ()
-            times_ms += [time_ms - lag_ms for lag_ms in map(self._clock_lag_ms, left_out) if lag_ms]
-            time_ms = max(time_ms - TOLERATED_MS, min(times_ms))
+            # coordinator could still renew it.
+            left_out = view.local_nodes.keys() - ready.keys() if has_strong_keys else ()
+            time_ms = self._clock.slowest_ms([each.now_ms for each in ready.values()], left_out)
         # The latest time in any node's change log. Each node promises to log later changes after
         # it.
         return CutId(nonce, time_ms, max(status.log_time for status in ready.values())), ready
