@@ -67,8 +67,12 @@ def has_missed_replacement(one: Record, other: Record) -> bool:
     if not (one.superseded and other.superseded):  # A side that has replaced nothing is no risk.
         return False
     updates = [s for s in one.siblings if _is_update(s) and not other.vector.covers(s.dot)]
-    unseen = [s for s in other.siblings if updates and not one.vector.covers(s.dot)]
-    origins = [each.expiry_origin.write_ids for each in unseen]
+    if not updates:
+        return False
+    # After a read repair, ``one`` already has the other side's siblings beside the update.
+    held = {each.dot for each in one.siblings}
+    concurrent = [s for s in other.siblings if s.dot in held or not one.vector.covers(s.dot)]
+    origins = [each.expiry_origin.write_ids for each in concurrent]
     return any(any(map(each.expiry_origin.write_ids.isdisjoint, origins)) for each in updates)
 
 

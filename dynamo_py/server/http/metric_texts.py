@@ -96,6 +96,7 @@ METRIC_TEXTS = {
     "peer_handshakes_failed_total": "Connections from other nodes closed during the handshake.",
     "pending_bytes": "Bytes waiting to be written to disk. At 64 MiB, the node rejects writes.",
     "puts_with_many_siblings_total": "Puts that left a key with 25 or more siblings.",
+    "suspect_merges_total": "Merges of concurrent writes that may have given a wrong value or TTL.",
     "writes_of_overgrown_maps_total": "Writes of maps that repeat counters, and exceed 1 MiB.",
     "puts_with_too_many_siblings_total": (
         "Puts rejected for leaving too many or too large siblings."

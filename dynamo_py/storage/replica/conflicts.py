@@ -28,6 +28,8 @@ WARNING_INTERVAL_MS = 3_600_000
 """Minimum time between two warnings about the same key."""
 WARNED_KEYS_MAX = 100
 """Approximate maximum number of keys that are logged within one `WARNING_INTERVAL_MS`."""
+OVERFLOW_INTERVAL_MS = 60_000
+"""Minimum time between two warnings about merges, once `WARNED_KEYS_MAX` keys have been logged."""
 LOGGED_KEY_BYTES_MAX = 100
 """Maximum number of bytes of a key that appear in the log."""
 
@@ -179,10 +181,19 @@ class GrowthWarnings(_KeyWarnings):
 class MergeWarnings(_KeyWarnings):
     """Logs the keys whose siblings may merge to a wrong value, which readers may not notice."""
 
+    _overflow_ms = 0
+    """The time of the last warning beyond `WARNED_KEYS_MAX`."""
+
     def note(self, key: bytes, event: str) -> None:
         """Log a rate-limited warning about ``key``."""
         if self._count(key):
             log.warning(event, key=shown_key(key))
+        elif short_key(key) not in self._warned_ms:
+            # An hour of silence would suggest that no further key is affected.
+            now_ms = self._wall_ms()
+            if not 0 <= now_ms - self._overflow_ms < OVERFLOW_INTERVAL_MS:
+                self._overflow_ms = now_ms
+                log.warning(event, key=shown_key(key), other_keys="too many to log")
 
 
 def _may_merge_terms(record: Record) -> bool:

@@ -413,6 +413,11 @@ class Replica:
         self._store_changes(changes, on_commit, durable=durable)
         return changes
 
+    @property
+    def suspect_merges(self) -> int:
+        """The number of warnings about merges that were due, whether they were logged or not."""
+        return self.conflicts.warnings.warned + self.records.expiry_warnings.warned
+
     def _merged(self, key: bytes, held: bytes, incoming: bytes) -> tuple[Record, bytes]:
         """Return the merge of two encoded records, and its encoded form."""
         old, record = decode_record(held), decode_record(incoming)
