@@ -200,6 +200,10 @@ async def test_a_combination_that_the_model_rejects_stays_a_conflict(store, obje
     assert await value_in(spans) == Span(a=0, b=2)
 
 
+class ClosedSpan(Span, extra="forbid"):
+    pass
+
+
 class Booking(pydantic.BaseModel):
     span: Span
 
@@ -210,6 +214,7 @@ class Booking(pydantic.BaseModel):
     [
         (Span(a=0, b=1), "fields", 1),
         (Span(a=0, b=1), None, 0),
+        (ClosedSpan(a=0, b=1), "fields", 0),  # It does not store its computed field.
         (Booking(span=Span(a=0, b=1)), "fields", 0),  # A nested object is merged as a whole.
     ],
 )
@@ -217,10 +222,10 @@ class Booking(pydantic.BaseModel):
 async def test_a_model_with_a_computed_field_warns_once_if_values_merge_by_field(
     store, objects, call, value, resolver, warnings, caplog
 ):
-    races._log_once.cache_clear()
-    await store.bucket("spans", codec="json").ensure_index("a")
-    for _ in range(2):
-        spans = store.bucket("spans", model=type(value), resolver=resolver)
+    races._check_computed_fields.cache_clear()
+    for name in ("spans", "spans", "others"):
+        await store.bucket(name, codec="json").ensure_index("a")
+        spans = store.bucket(name, model=type(value), resolver=resolver)
         if call == "find":
             assert not [each async for each in spans.find("a", 1)]
         elif call == "overwrite":

@@ -37,16 +37,6 @@ def _declared_types(model: TypeShape, index: str) -> tuple[type | None, ...]:
     return tuple(found)
 
 
-def has_computed_field(model: object) -> bool:
-    """Return whether ``model`` has a computed field at its top level."""
-    return model is not None and _has_computed_field(shape_of(model))
-
-
-@lru_cache(maxsize=1024)
-def _has_computed_field(model: TypeShape) -> bool:
-    return any(field.is_computed for owner in _at(model, ()) for field, _ in owner.fields)
-
-
 def why_not_stored(model: object, index: str) -> str:
     """Explain why a model stores no field for an index. Return "" if it may store all of them."""
     return "" if model is None else _why_not_stored(shape_of(model), index)
