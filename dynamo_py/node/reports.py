@@ -76,7 +76,8 @@ class NodeReports:
         awaited = {"copying": sources}
         receivers = self._background.cleanup.awaited()
         if view.me in view.nodes and view.nodes[view.me].membership == LEAVING:
-            awaited["leaving"] = receivers.union(self._copies.replica.hints.targets())
+            targets = self._copies.replica.hints.targets()
+            awaited["leaving"] = receivers.union(targets, self._background.history.awaited())
         else:
             awaited["deleting its old replicas"] = receivers
         return [

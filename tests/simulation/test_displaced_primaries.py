@@ -272,3 +272,19 @@ def test_givers_on_both_sides_of_a_split_stay_witnesses_for_a_dead_primary(monke
     # With Paxos proposals, the givers would keep their replicas anyway.
     monkeypatch.setitem(globals(), "BUCKET", "stock")
     Simulation(nodes=6, partitions=8, is_formed=True).run(main)
+
+
+def test_a_leave_that_lacks_a_majority_names_the_missing_nodes_and_then_finishes():
+    async def main(sim):
+        await trio.sleep(40)
+        sim.power_off("b")
+        await trio.sleep(20)
+        await sim.store.admin.leave("n3")
+        await trio.sleep(20)
+        assert "cannot finish leaving: bring back n4, n5" in str(await sim.store.admin.status())
+        sim.power_on("b")
+        with trio.fail_after(60):
+            while 3 in sim.nodes:  # noqa: ASYNC110
+                await trio.sleep(1)
+
+    Simulation(machines={"a": 3, "b": 2}, partitions=8, is_formed=True).run(main)

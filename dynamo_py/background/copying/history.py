@@ -242,6 +242,13 @@ class PlacementHistory:
 
         return inquiry.has_met_other_placement or any(map(is_unsettled, primaries))
 
+    def awaited(self) -> set[bytes]:
+        """Return the primaries of the partitions that need this witness for lack of a majority."""
+        view = self._view()
+        lists = (view.preference_list(partition).primaries for partition in self._unreleased)
+        short = (each for each in lists if sum(map(view.is_up, each)) < majority(len(each)))
+        return set[bytes]().union(*short)
+
 
 def until_silent(context: BackgroundContext, node: bytes) -> AbstractAsyncContextManager[None]:
     """Like `while_up`, but give a suspect node only `SILENT_S`, or more if all nodes are slow."""

@@ -247,7 +247,7 @@ class Cleanup:
     async def _remove(self, partition: int) -> None:
         """Delete the replica if other nodes have all its data. Raise if it must stay for now."""
         if await self._history.is_needed([partition]):
-            raise NodeUnavailable("a new primary is still bootstrapping")
+            raise NodeUnavailable("a new primary may still need this node as a witness")
         self._check_unneeded(partition)  # It may have returned since the list was made.
         # A sender may still resume a transfer to this node from before the restart.
         if self._receiver.is_recently_started():
