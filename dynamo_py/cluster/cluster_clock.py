@@ -46,7 +46,9 @@ from dynamo_py.cluster.view import ClusterView
 from dynamo_py.runtime.environment import Clock
 from dynamo_py.runtime.observability.log import get_logger
 
-TOLERATED_MS = AHEAD_MS_MAX + 5_000
+DELAY_MS_MAX = 5_000
+"""Allowance for the delay of a message that carries a time."""
+TOLERATED_MS = AHEAD_MS_MAX + DELAY_MS_MAX
 """Maximum difference between two clocks that still counts as agreement.
 
 A hybrid timestamp that is advancing may be up to `AHEAD_MS_MAX` ahead of its node's clock. The
@@ -166,7 +168,7 @@ class ClusterClock:
         lag_ms_max = TOLERATED_MS + self._lead_ms
         known = (self._others[node] for node in silent if node in self._others)
         lags_ms = (int(self._earliest_ms - each.earliest_ms) for each in known)
-        guessed_ms = [now_ms - lag_ms for lag_ms in lags_ms if 0 < lag_ms <= lag_ms_max]
+        guessed_ms = [now_ms - each for each in lags_ms if 0 < each <= lag_ms_max + DELAY_MS_MAX]
         return max(now_ms - lag_ms_max, min([*reported_ms, *guessed_ms]))
 
     def on_view(self, view: ClusterView) -> None:

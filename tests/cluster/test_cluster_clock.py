@@ -262,7 +262,7 @@ def test_a_lag_counts_unless_its_node_corrects_it(member, ahead_ms, lag_ms):
     assert member.clock.slowest_ms([now_ms], [b"unheard"]) == now_ms
 
 
-@pytest.mark.parametrize(("behind_ms", "lag_ms"), [(22_000, 22_000), (24_000, 0)])
+@pytest.mark.parametrize(("behind_ms", "lag_ms"), [(22_000, 22_000), (27_000, 23_000), (29_000, 0)])
 def test_a_node_corrects_its_lag_behind_the_median(member, behind_ms, lag_ms):
     member.hear(a=-8000, b=-behind_ms)
     now_ms = member.clock.wall_ms()
