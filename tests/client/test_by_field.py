@@ -6,13 +6,14 @@ import dataclasses
 import functools
 import inspect
 import uuid
+from typing import Annotated
 
 import pytest
 import trio
 
 from dynamo_py import UNCHANGED, ConditionFailed, InvalidRequest, PermissionDenied, SiblingsFound
 from dynamo_py.causality import decode_record, field_merge
-from dynamo_py.client.problems import races
+from dynamo_py.client.updates.by_field import computed
 from dynamo_py.client.values.set_order import with_sorted_sets
 from dynamo_py.client.values.shapes import shape_of
 from dynamo_py.server.http.console.objects import _plain_values, dot_text
@@ -222,10 +223,11 @@ class Booking(pydantic.BaseModel):
 async def test_a_model_with_a_computed_field_warns_once_if_values_merge_by_field(
     store, objects, call, value, resolver, warnings, caplog
 ):
-    races._check_computed_fields.cache_clear()
+    computed._warn_once.cache_clear()
     for name in ("spans", "spans", "others"):
         await store.bucket(name, codec="json").ensure_index("a")
-        spans = store.bucket(name, model=type(value), resolver=resolver)
+        model = Annotated[type(value), []] if name == "spans" else type(value)  # It has no hash.
+        spans = store.bucket(name, model=model, resolver=resolver)
         if call == "find":
             assert not [each async for each in spans.find("a", 1)]
         elif call == "overwrite":
