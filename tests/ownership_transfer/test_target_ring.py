@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from dynamo_py.background.ownership_transfer.target_ring import GATHER_S, STALLED_S, TargetRing
+from dynamo_py.cluster.changes.planning import ClaimRules
 from dynamo_py.cluster.maps.members import LEAVING, REMOVED
 from dynamo_py.wire.peer.membership import TableEntry
 
@@ -89,6 +90,32 @@ async def test_a_token_that_is_given_back_has_the_target_computed_again(start, m
         found.state.merge_entries([TableEntry(token, 0, version, node_id(owner))])
         await found.target_ring.owners()
         assert found.claims == claims
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize("is_second_stable", [False, True])
+async def test_two_nodes_stop_passing_a_token_back_and_forth(
+    start, member, node_id, monkeypatch, first, second, is_second_stable
+):
+    def claim(rules, ring, members, replicas):
+        keeps = is_second_stable and ring[0] == node_id(second)
+        owner = second if keeps or ring[0] == node_id(first) else first
+        return (node_id(owner), ring[1] if keeps else node_id(owner), node_id(2), *ring[3:])
+
+    monkeypatch.setattr(ClaimRules, "target", claim)
+    nodes = {node_id(each): start([each] + [2] * 2 + [3] * (Q - 3)) for each in (first, second)}
+    for node in nodes.values():
+        node.state.merge([], [member(1), member(2), member(3)])
+        await node.target_ring.owners()
+    owner = node_id(first)
+    for version in range(2, 8):
+        for node in nodes.values():
+            node.state.merge_entries([TableEntry(0, 0, version, owner)])
+        targets = {name: await node.target_ring.owners() for name, node in nodes.items()}
+        if targets[owner][0] == owner:
+            break
+        owner = targets[owner][0]
+    assert len({target[0] for target in targets.values()}) == 1
 
 
 async def test_a_target_that_other_nodes_do_not_work_towards_is_computed_again_after_a_while(

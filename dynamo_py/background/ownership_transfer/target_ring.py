@@ -10,7 +10,8 @@ move twice. The target is recomputed only in these cases:
 - The last member has been upgraded to a release with a different claim.
 - A token has moved to a node other than its target owner, unless a `Schedule` relays it.
 - A token's target owner has given it back. That node has another target, and the two nodes would
-  otherwise pass the token back and forth for ever.
+  otherwise pass the token back and forth for ever. Each notices this on the ring in which it has
+  the token, so both claim from whichever of the two rings sorts first.
 - The nodes that should move next are idle (`awaited_givers`). Nodes that restart or learn of a
   change at different moments claim from different rings, and may each wait for the other.
 - No token has moved or been copied for `STALLED_S`, and this node has no tokens to give away. This
@@ -222,9 +223,11 @@ class TargetRing:
         if rules != self._rules:
             self._rules = rules
             self._target = None
+        start = present
         if present != self._current_owners:
             if self._target is not None and self._target.is_undone(self._current_owners, present):
                 self._target = None
+                start = min(present, self._current_owners)
             self._current_owners = present
             self._unchanged_since_s = self._monotonic()
         if self._target is not None and present == self._target.owners:
@@ -239,17 +242,18 @@ class TargetRing:
                 return None
             # Claim for the target N, so that tokens move once and not after every step towards it.
             replicas = members.regions[state.region].target.replicas
-            claim = partial(rules.target, present, members, replicas)
+            claim = partial(rules.target, start, members, replicas)
             owners = await self._offload(claim) if wanting else present
             # An earlier release would take a relayed token as a reason for a new target.
             schedule = schedule_for(view.ring, owners) if rules.balances_machines else None
-            target = _Target(members, present, owners, wanting, schedule)
+            target = _Target(members, start, owners, wanting, schedule)
             self._unchanged_since_s = self._monotonic()
             # Tokens may already have moved towards this target, if other nodes computed it sooner.
             # The target is still valid then.
             is_same_rule = rules == self._rules
             if not is_same_rule or not self._is_valid(target, state.table.owners):
-                return None
+                # No change would wake the caller if only the earlier ring was unsuitable.
+                return None if start is present else await self.owners()
             self._target = target
         else:
             self._target = self._target._replace(members=members)
