@@ -5,7 +5,8 @@ siblings. Many siblings usually mean that clients write without passing a contex
 puts will eventually be rejected. The metrics count every such put. The log mentions each key at
 most once an hour, and only a limited number of keys per hour. `GrowthWarnings` does the same for
 maps that have grown because many actors have changed their counters, and `MergeWarnings` for
-siblings that may merge to a wrong value.
+siblings that may merge to a wrong value. Beyond the hourly limit, `MergeWarnings` still logs one
+key a minute.
 """
 
 from __future__ import annotations

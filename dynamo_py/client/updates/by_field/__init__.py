@@ -6,6 +6,7 @@
 - `puts` decides whether a put has to read the key first.
 - `merges` stores the merged value, so that the siblings do not pile up.
 - `guesses` warns if one of these steps may have lost the content of a field.
+- `computed` warns about a model whose computed fields a merge can leave outdated.
 
 A *digest* is the hash of one field's content. A *baseline* holds the digests and change times of
 the fields that a client has read. It travels in the context, so that a put can tell which fields it
